@@ -1,7 +1,7 @@
 //! Sends ICMP echo requests for permits.
 
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use super::{Dialer, UpstreamDialError};
 use crate::authz::Permit;
@@ -18,6 +18,7 @@ impl Dialer {
         self.check_ping_target(IpAddr::V4(to))
             .map_err(|reason| UpstreamDialError::forbidden(reason, IpAddr::V4(to), 0))?;
         self.check_ceilings(permit, IpAddr::V4(to), None)?;
+        self.ensure_not_workload(SocketAddr::from((to, 0)))?;
 
         let spec = caller.spec();
         let Some(IpAddr::V4(from)) = spec.ips().find(IpAddr::is_ipv4) else {

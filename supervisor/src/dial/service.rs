@@ -189,7 +189,7 @@ impl Dialer {
     }
 
     /// Keeps plaintext away from workloads.
-    fn ensure_not_workload(&self, addr: SocketAddr) -> Result<(), UpstreamDialError> {
+    pub(super) fn ensure_not_workload(&self, addr: SocketAddr) -> Result<(), UpstreamDialError> {
         if self.leads_to_workload(addr.ip()) {
             return Err(UpstreamDialError::forbidden(ForbiddenReason::NovaPod, addr.ip(), addr.port()));
         }

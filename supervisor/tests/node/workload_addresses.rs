@@ -1,12 +1,16 @@
 //! Rules for addresses do not apply to the workloads of an endpoints file.
 
+use nova_proto::hello::HelloKind;
+use nova_proto::icmp::{Echo, Message};
 use nova_testkit::metrics::get_from;
-use nova_testkit::{HTTPS_PORT, Node, NodeOptions, Upstream, assert_fields, wait_until};
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_X, Upstream, assert_fields, boot_token, wait_until};
 use serde_json::json;
 
 const RULES: &str = "
   - {id: from-range, tenant: t, from: {cidr: NET.0/24}, to: {workload: service-a, port: https}}
   - {id: to-range, tenant: t, from: {workload: x}, to: {cidr: NET.64/26, port: 7000}}
+  - {id: udp, tenant: t, from: {workload: x}, to: {cidr: NET.64/26, port: 7000, protocol: udp}}
+  - {id: ping, tenant: t, from: {workload: x}, to: {cidr: NET.64/26, protocol: icmp}, icmp: {types: [echo], rate_per_s: 5}}
 ";
 
 /// Starts a node whose file lists three pods of another node, each named after its state.
@@ -52,6 +56,24 @@ fn range_reaches_no_remote_workload() {
             assert_fields(&node.egress_record(&response), &[("detail", "nova_pod")]);
         }
     }
+}
+
+#[test]
+fn udp_reaches_no_remote_workload() {
+    let node = start();
+
+    let _flow = node.guest(POD_X).dial(HelloKind::Udp as u8, boot_token(POD_X), &node.addr(70, 7000));
+    node.expect_record(&[("reason", "address_forbidden"), ("detail", "nova_pod")]);
+}
+
+#[test]
+fn ping_reaches_no_remote_workload() {
+    let node = start();
+    let echo = Echo { destination: node.ip(70).parse().unwrap(), id: 1, sequence: 1 };
+
+    let mut pings = node.guest(POD_X).dial(HelloKind::Icmp as u8, boot_token(POD_X), "");
+    pings.send(Message::Request(echo).encode());
+    node.expect_record(&[("reason", "address_forbidden"), ("detail", "nova_pod")]);
 }
 
 #[test]
