@@ -90,8 +90,31 @@ pub(crate) fn check_name(name: &str) -> Result<()> {
     Ok(())
 }
 
+/// Returns 64 hexadecimal digits. The short form, which is a container's default host name, is never a number.
 pub(crate) fn random_id() -> Result<String> {
     let mut bytes = [0; 32];
-    getrandom::fill(&mut bytes).map_err(ApiError::internal)?;
-    Ok(hex::encode(bytes))
+    loop {
+        getrandom::fill(&mut bytes).map_err(ApiError::internal)?;
+
+        let id = hex::encode(bytes);
+        if id.bytes().take(2 * POD_UID_BYTES).any(|digit| digit.is_ascii_alphabetic()) {
+            return Ok(id);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use nova_model::host::Host;
+
+    use super::*;
+
+    #[test]
+    fn short_id_is_host_name() {
+        // About one in 280 random IDs starts with twelve decimal digits.
+        for _ in 0..10_000 {
+            let id = random_id().unwrap();
+            assert!(Host::parse(&id[..2 * POD_UID_BYTES]).is_ok(), "{id}");
+        }
+    }
 }
