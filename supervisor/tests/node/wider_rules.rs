@@ -124,6 +124,24 @@ fn upgrade_survives_passthrough_rule() {
 }
 
 #[test]
+#[ignore = "root: needs ports 80 and 443"]
+fn upgrade_stays_within_ceiling() {
+    let options = options(80, json!({"to": {"port": 443}}));
+    let rules = options.rules.clone();
+    let node = Node::start_with(options);
+    let plain = Upstream::http(&node.addr(81, 80));
+    let secure = Upstream::https(&node.addr(81, 443), &node.web_cert(HOST));
+
+    let settings = json!({"t": {"ceilings": [{"name": "c", "deny": [{"to": {"external": HOST}, "ports": [443]}]}]}});
+    node.publish_modified(&rules, |data| data.tenants = serde_json::from_value(settings.clone()).unwrap());
+
+    call_without_port(&node);
+    assert_eq!(secure.accepted(), 0);
+    assert_eq!(plain.received().len(), 4);
+    assert!(!plain.received().concat().contains(BEARER));
+}
+
+#[test]
 fn later_passthrough_keeps_interception() {
     let intercept = json!({"tls": "intercept", "credential": null});
     let exact = json!({"to": {"external": HOST, "addresses": ["NET.0/24"]}});
