@@ -104,6 +104,7 @@ fn check_jails(host: &Host) {
         let process = Process { name: supervisor["name"].to_string(), pid };
         process.assert_jailed(host, NET_BIND_SERVICE);
         assert!(!process.sees(&host.nova_home().join("containers")), "{process:?}");
+        assert_eq!(process.has_own_namespace("net"), process.name.contains("syscall"), "{process:?}");
         visible.push(paths.each_ref().map(|path| process.sees(path)));
     }
     // The shared, the syscall and the dedicated supervisor.

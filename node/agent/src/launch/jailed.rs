@@ -16,7 +16,7 @@ use rustix::net::{RecvFlags, recv};
 
 use super::apparmor::AppArmorLabel;
 use super::jail::{Jail, Role, VARIABLES};
-use super::{Launch, monitor};
+use super::{Launch, monitor, sys};
 use crate::host::unshare_user;
 
 impl Launch {
@@ -40,12 +40,15 @@ impl Launch {
     }
 
     pub(super) fn run_jailed(self, mut jail: Jail) -> anyhow::Result<ExitCode> {
+        // An open directory of the caller would lead out of the jail.
+        sys::close_inherited_fds_on_exec().context("failed to close inherited descriptors")?;
+
         let Some((name, args)) = self.command.split_first() else { bail!("command is empty") };
         let context = || format!("cannot run {name}");
         let program = fs::canonicalize(name).with_context(context)?;
         let device = self.device.as_deref().map(open_device).transpose()?;
         let role = jail.role();
-        let system_roots = jail.system_roots.clone();
+        let env = jail.env.clone();
 
         for (path, is_read_only) in &self.disks {
             if *is_read_only {
@@ -74,9 +77,7 @@ impl Launch {
         let mut command = Command::new(program);
         command.env_clear();
         command.envs(std::env::vars_os().filter(|(name, _)| VARIABLES.iter().any(|inherited| name == inherited)));
-        if let Some(path) = system_roots {
-            command.env("SSL_CERT_FILE", path);
-        }
+        command.envs(env);
         for (set, disk) in disks.iter().enumerate() {
             command.args(["-add-fd", &format!("fd={},set={set}", disk.as_raw_fd())]);
         }

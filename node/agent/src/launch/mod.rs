@@ -115,6 +115,8 @@ enum Network {
     Own,
     /// A supervisor's namespace: a file such as `/run/netns/node`, or the agent's if `None`.
     OfSupervisor(Option<PathBuf>),
+    /// Like [`Self::Own`], for a supervisor.
+    OfOfflineSupervisor,
     /// The namespace of a runc pod.
     OfSandbox(sandbox::SandboxView),
 }
@@ -128,6 +130,11 @@ impl Launch {
     /// Describes a supervisor that runs in `namespace` (such as `/run/netns/node`), or in the agent's.
     pub fn supervisor(command: Vec<String>, namespace: Option<PathBuf>) -> Self {
         Self::new(command, Network::OfSupervisor(namespace))
+    }
+
+    /// Describes a supervisor that uses only Unix sockets, and runs in a new network namespace.
+    pub(crate) fn offline_supervisor(command: Vec<String>) -> Self {
+        Self::new(command, Network::OfOfflineSupervisor)
     }
 
     fn new(command: Vec<String>, network: Network) -> Self {
@@ -289,7 +296,7 @@ impl Launch {
     }
 
     fn is_supervisor(&self) -> bool {
-        matches!(self.network, Network::OfSupervisor(_))
+        matches!(self.network, Network::OfSupervisor(_) | Network::OfOfflineSupervisor)
     }
 
     /// Returns the parent-death signal. A supervisor's monitor needs time to stop it gracefully.
@@ -299,7 +306,7 @@ impl Launch {
 
     fn enter_network(&self) -> anyhow::Result<()> {
         match &self.network {
-            Network::Own => unshare(CloneFlags::CLONE_NEWNET).context(UNSHARE_ERROR),
+            Network::Own | Network::OfOfflineSupervisor => unshare(CloneFlags::CLONE_NEWNET).context(UNSHARE_ERROR),
             Network::OfSupervisor(None) => Ok(()),
             Network::OfSupervisor(Some(path)) | Network::OfSandbox(sandbox::SandboxView { netns: path, .. }) => {
                 let file = File::open(path).with_context(|| format!("no network namespace {}", path.display()))?;

@@ -1,5 +1,5 @@
 //! System calls that have no safe wrapper in our dependencies.
-#![allow(unsafe_code, reason = "seccomp(2), mount_setattr(2) and RDTSC have no safe wrapper")]
+#![allow(unsafe_code, reason = "seccomp(2), close_range(2), mount_setattr(2) and RDTSC have no safe wrapper")]
 
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::{io, ptr};
@@ -42,6 +42,14 @@ fn set_filter(program: &[u8], flags: c_ulong) -> io::Result<libc::c_long> {
 fn decode_instruction(bytes: &[u8; INSTRUCTION_SIZE]) -> sock_filter {
     let [code0, code1, jt, jf, k @ ..] = *bytes;
     sock_filter { code: u16::from_ne_bytes([code0, code1]), jt, jf, k: u32::from_ne_bytes(k) }
+}
+
+/// Sets close-on-exec on every descriptor but the standard streams.
+pub(super) fn close_inherited_fds_on_exec() -> io::Result<()> {
+    // SAFETY: the call takes no pointer. With this flag it closes nothing, so every owned descriptor stays valid.
+    let result = unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC) };
+    Errno::result(result)?;
+    Ok(())
 }
 
 /// Reads the time stamp counter, if the processor has one.

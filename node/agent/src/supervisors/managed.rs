@@ -238,9 +238,15 @@ impl SupervisorMonitor {
         let path_arg = |path: &Path| path.display().to_string();
         let command = vec![path_arg(&self.program(name)), "run".into(), "--config".into(), path_arg(&self.config)];
         let namespace = self.dedicated_network.map(DedicatedNetwork::namespace).or_else(|| namespace.clone());
-        let mut launch = Launch::supervisor(command, namespace);
+        let is_syscall_supervisor = name == SYSCALL_SUPERVISOR;
+        let mut launch = if self.launcher.is_jailed && is_syscall_supervisor {
+            Launch::offline_supervisor(command)
+        } else {
+            Launch::supervisor(command, namespace)
+        };
+
         if self.launcher.is_jailed {
-            let mut jail = jail::from_config(&self.config, name == SYSCALL_SUPERVISOR)?;
+            let mut jail = jail::from_config(&self.config, is_syscall_supervisor)?;
             if let Some(roots) = &self.launcher.system_roots {
                 jail.trust(roots);
             }

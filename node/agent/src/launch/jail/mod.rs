@@ -2,7 +2,8 @@
 //!
 //! A jailed program has its own mount, PID, IPC and UTS namespaces, a session without a terminal and an empty
 //! environment. Its root is an empty read-only tmpfs, with the program, the system's libraries and the paths that the
-//! [`Jail`] lists, each under its path on the host. It never runs as the host's root user. Its [`Role`] decides the rest.
+//! [`Jail`] lists, each under its path on the host. It runs as the host's root user only to write root's own files. Its
+//! [`Role`] decides the rest.
 //!
 //! The agent's child is itself PID 1 of the jail, so the agent signals and adopts it like any other, and killing it
 //! ends everything inside. bubblewrap and crun would each put a resident process in between, and bubblewrap can neither
@@ -14,8 +15,9 @@ mod role;
 mod root;
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::Read;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
@@ -23,6 +25,7 @@ use nix::sched::{CloneFlags, unshare};
 use nix::unistd::{getpid, setsid};
 use serde::{Deserialize, Serialize};
 
+use self::privileges::Account;
 pub use self::role::Role;
 use self::root::Access;
 
@@ -39,18 +42,36 @@ pub(super) const VARIABLES: [&str; 2] = ["RUST_LOG", "RUST_BACKTRACE"];
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Jail {
     role: Role,
-    /// UID and GID.
-    user: Option<u32>,
+    account: Option<Account>,
     /// Sorted, so that a directory is mounted before the paths below it.
     paths: BTreeMap<PathBuf, Access>,
-    /// The program's `SSL_CERT_FILE`.
-    pub(super) system_roots: Option<PathBuf>,
+    /// The contents of the files that exist only in the jail.
+    files: BTreeMap<PathBuf, String>,
+    pub(super) env: BTreeMap<String, String>,
 }
 
 impl Jail {
-    /// Describes a jail without data files. `user` defaults to [`Role::default_user`].
+    /// Describes a jail without data files. `user` is a UID and GID, and defaults to [`Role::default_user`].
     pub fn new(role: Role, user: Option<u32>) -> Self {
-        Self { role, user, paths: BTreeMap::new(), system_roots: None }
+        let account = user.map(Account::with_own_group);
+        Self { role, account, paths: BTreeMap::new(), files: BTreeMap::new(), env: BTreeMap::new() }
+    }
+
+    /// Makes the files that the program creates belong to the owner of `dir`, if this process is the host's root user.
+    pub fn run_as_owner(&mut self, dir: &Metadata) {
+        if self.role.default_user().is_some() {
+            self.account = Some(Account { uid: dir.uid(), gid: dir.gid() });
+        }
+    }
+
+    /// Sets a variable of the program. Its value appears in the launcher's arguments.
+    pub fn env(&mut self, name: &str, value: impl Into<String>) {
+        self.env.insert(name.to_owned(), value.into());
+    }
+
+    /// Adds a small read-only file, or covers one in an added directory. `contents` appear in the launcher's arguments.
+    pub fn file(&mut self, path: impl Into<PathBuf>, contents: impl Into<String>) {
+        self.files.insert(path.into(), contents.into());
     }
 
     /// Adds a read-only file, directory or socket, unless it is already writable. Connecting needs no more.
@@ -86,7 +107,7 @@ impl Jail {
     /// Makes the certificates in the PEM file at `path` the program's system roots.
     pub(crate) fn trust(&mut self, path: &Path) {
         self.read(path);
-        self.system_roots = Some(path.to_owned());
+        self.env("SSL_CERT_FILE", path.to_string_lossy());
     }
 
     pub(super) fn role(&self) -> Role {
@@ -97,7 +118,7 @@ impl Jail {
     /// of a new PID namespace.
     pub(super) fn enter(mut self, program: &Path) -> anyhow::Result<Entered> {
         ensure!(getpid().as_raw() == 1, "the jail has no PID namespace");
-        let user = self.user.or_else(|| self.role.default_user());
+        let account = self.account.or_else(|| self.role.default_user().map(Account::with_own_group));
 
         // A process group can be signalled across PID namespaces.
         setsid().context("failed to start a session")?;
@@ -105,12 +126,12 @@ impl Jail {
         unshare(namespaces).context("failed to create the jail's namespaces")?;
 
         self.add_program(program);
-        root::replace(&self.paths, self.role.needs_procfs())?;
-        if let Some(user) = user {
-            kvm::grant(user).context("failed to create /dev/kvm in the jail, which needs CAP_MKNOD")?;
+        root::replace(&self.paths, &self.files, self.role)?;
+        if let Some(account) = account {
+            kvm::grant(account.uid).context("failed to create /dev/kvm in the jail, which needs CAP_MKNOD")?;
         }
 
-        Ok(Entered { role: self.role, user })
+        Ok(Entered { role: self.role, account })
     }
 
     fn add_program(&mut self, program: &Path) {
@@ -136,13 +157,13 @@ impl Jail {
 #[must_use]
 pub(super) struct Entered {
     role: Role,
-    user: Option<u32>,
+    account: Option<Account>,
 }
 
 impl Entered {
     /// Switches the user, and gives up the capabilities and system calls that the role does not need.
     pub(super) fn drop_privileges(self) -> anyhow::Result<()> {
-        privileges::drop(self.role, self.user)
+        privileges::drop(self.role, self.account)
     }
 }
 

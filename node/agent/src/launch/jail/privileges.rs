@@ -11,6 +11,7 @@ use rustix::thread::{
     remove_capability_from_bounding_set, set_capabilities, set_capabilities_secure_bits, set_keep_capabilities,
     set_no_new_privs,
 };
+use serde::{Deserialize, Serialize};
 
 use super::role::Role;
 use crate::launch::confine::install_filter;
@@ -18,8 +19,21 @@ use crate::launch::confine::install_filter;
 /// Maximum heap of a repository tool, in bytes. A few small Git objects can describe a tree of any size.
 const MAX_REPOSITORY_HEAP: u64 = 4 << 30;
 
+/// The user and the only group of a jailed program.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Account {
+    pub(super) uid: u32,
+    pub(super) gid: u32,
+}
+
+impl Account {
+    pub(super) fn with_own_group(uid: u32) -> Self {
+        Self { uid, gid: uid }
+    }
+}
+
 /// Restricts this process, and the program that it executes next, to the needs of `role`.
-pub(super) fn drop(role: Role, user: Option<u32>) -> anyhow::Result<()> {
+pub(super) fn drop(role: Role, account: Option<Account>) -> anyhow::Result<()> {
     // A core dump would hold a guest's memory or a supervisor's keys.
     setrlimit(Resource::RLIMIT_CORE, 0, 0).context("failed to disable core dumps")?;
 
@@ -32,9 +46,10 @@ pub(super) fn drop(role: Role, user: Option<u32>) -> anyhow::Result<()> {
 
     let kept = needed_capabilities(role) & capabilities(None)?.permitted;
     limit_bounding_set(kept).context("failed to limit the capability bounding set")?;
-    if let Some(user) = user {
+    if let Some(account) = account {
         set_keep_capabilities(true)?;
-        become_user(user).with_context(|| format!("cannot switch to user {user}: run nova-agent as root"))?;
+        become_user(account)
+            .with_context(|| format!("cannot switch to user {}: run nova-agent as root", account.uid))?;
     }
     keep_across_exec(kept).context("failed to drop capabilities")?;
 
@@ -73,9 +88,9 @@ fn limit_bounding_set(kept: CapabilitySet) -> rustix::io::Result<()> {
     Ok(())
 }
 
-fn become_user(user: u32) -> nix::Result<()> {
-    let uid = Uid::from_raw(user);
-    let gid = Gid::from_raw(user);
+fn become_user(account: Account) -> nix::Result<()> {
+    let uid = Uid::from_raw(account.uid);
+    let gid = Gid::from_raw(account.gid);
 
     setgroups(&[])?;
     setresgid(gid, gid, gid)?;

@@ -28,7 +28,7 @@ pub enum Role {
     ImageTool,
     /// A program that extracts an image, with the owners, modes and capabilities of its files.
     ImageExtractor,
-    /// A program that reads a guest's Git repository.
+    /// A program that reads or writes a Git repository.
     RepositoryTool,
     /// A network or syscall supervisor, which installs its own seccomp filter.
     Supervisor,
@@ -46,6 +46,11 @@ impl Role {
 
     pub(crate) fn reads_stdin(self) -> bool {
         matches!(self, Self::ImageTool | Self::ImageExtractor | Self::RepositoryTool)
+    }
+
+    /// Returns whether a symlink in the path of a data file is an error. A guest may be able to swap one in.
+    pub(super) fn needs_real_paths(self) -> bool {
+        self == Self::RepositoryTool
     }
 
     /// Returns whether the program needs `/proc`. These connect to sockets through `/proc/self/fd`.

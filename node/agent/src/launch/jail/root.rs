@@ -13,15 +13,18 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{chdir, chroot, pivot_root};
 use nova_daemon::files::parent_dir;
-use rustix::fs::{CWD, FileType, fstat};
+use rustix::fs::{CWD, FileType, OFlags, ResolveFlags, fstat, openat2};
 use serde::{Deserialize, Serialize};
 
+use super::role::Role;
 use crate::launch::mounts::make_private;
 use crate::launch::share::{attach, clone_tree, cover};
 use crate::launch::sys::set_mount_attributes;
 
 /// The mount point of the new root until the pivot. Any directory will do, because all sources are open by then.
 const STAGE: &str = "/dev";
+/// The directory of the new root from which generated files are mounted.
+const GENERATED_DIR: &str = "/.generated";
 const NONE: Option<&str> = None;
 const DATA_ONLY: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV).union(MsFlags::MS_NOEXEC);
 
@@ -51,13 +54,18 @@ impl Access {
     }
 }
 
-/// Replaces the root with one that holds only `paths`. The caller must be in its own mount namespace.
-pub(super) fn replace(paths: &BTreeMap<PathBuf, Access>, with_procfs: bool) -> anyhow::Result<()> {
+/// Replaces the root with one that holds only `paths` and `files`. The caller must be in its own mount namespace.
+pub(super) fn replace(
+    paths: &BTreeMap<PathBuf, Access>,
+    files: &BTreeMap<PathBuf, String>,
+    role: Role,
+) -> anyhow::Result<()> {
     make_private()?;
 
     let mut trees = BTreeMap::new();
     for (path, access) in paths {
-        let tree = open(path, *access).with_context(|| format!("failed to add {} to the jail", path.display()))?;
+        let tree =
+            open(path, *access, role).with_context(|| format!("failed to add {} to the jail", path.display()))?;
         if let Some(tree) = tree {
             trees.insert(path, tree);
         }
@@ -65,7 +73,7 @@ pub(super) fn replace(paths: &BTreeMap<PathBuf, Access>, with_procfs: bool) -> a
 
     // Any user may traverse the directories that lead to the mount points, whatever their modes on the host.
     let inherited_umask = umask(Mode::from_bits_truncate(0o022));
-    enter_empty_root(with_procfs)?;
+    enter_empty_root(role.needs_procfs())?;
 
     for (path, tree) in trees {
         mount_tree(&tree, path).with_context(|| format!("failed to mount {} in the jail", path.display()))?;
@@ -75,6 +83,9 @@ pub(super) fn replace(paths: &BTreeMap<PathBuf, Access>, with_procfs: bool) -> a
             cover(path).with_context(|| format!("failed to hide {} in the jail", path.display()))?;
         }
     }
+    for (index, (path, contents)) in files.iter().enumerate() {
+        generate(index, path, contents).with_context(|| format!("failed to create {} in the jail", path.display()))?;
+    }
     umask(inherited_umask);
 
     let read_only = MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY | DATA_ONLY;
@@ -82,19 +93,36 @@ pub(super) fn replace(paths: &BTreeMap<PathBuf, Access>, with_procfs: bool) -> a
 }
 
 /// Returns a detached mount of `path`, or `None` if there is nothing to mount.
-fn open(path: &Path, access: Access) -> anyhow::Result<Option<OwnedFd>> {
-    let source = match access {
+fn open(path: &Path, access: Access, role: Role) -> anyhow::Result<Option<OwnedFd>> {
+    let tree = match access {
         Access::Hidden => return Ok(None),
         Access::System | Access::Device if !path.exists() => return Ok(None),
-        Access::System | Access::Device => path.canonicalize()?,
+        Access::System | Access::Device => clone_tree(CWD, &path.canonicalize()?)?,
+        _ if role.needs_real_paths() => clone_real_path(path)?,
         // If a jailed program has left a symlink here, the link is mounted, and leads nowhere in this jail.
-        Access::Read | Access::Write | Access::WriteWithSymlinks => path.to_owned(),
+        Access::Read | Access::Write | Access::WriteWithSymlinks => clone_tree(CWD, path)?,
     };
 
-    let tree = clone_tree(CWD, &source)?;
     set_mount_attributes(tree.as_fd(), access.mount_attributes())
         .context("mount_setattr, which needs Linux 5.14, failed")?;
     Ok(Some(tree))
+}
+
+fn clone_real_path(path: &Path) -> io::Result<OwnedFd> {
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let source = openat2(CWD, path, flags, rustix::fs::Mode::empty(), ResolveFlags::NO_SYMLINKS)?;
+    clone_tree(source, Path::new(""))
+}
+
+/// Mounts a new read-only file at `target`.
+fn generate(index: usize, target: &Path, contents: &str) -> io::Result<()> {
+    let source = Path::new(GENERATED_DIR).join(index.to_string());
+    fs::create_dir_all(GENERATED_DIR)?;
+    fs::write(&source, contents)?;
+
+    let tree = clone_tree(CWD, &source)?;
+    set_mount_attributes(tree.as_fd(), Access::Read.mount_attributes())?;
+    mount_tree(&tree, target)
 }
 
 fn enter_empty_root(with_procfs: bool) -> anyhow::Result<()> {
