@@ -112,14 +112,16 @@ fn print_refs(fetched: &Fetched, workload: &Workload) -> anyhow::Result<()> {
         }
     }
 
+    if fetched.start.is_some() {
+        output::say("It started from your uncommitted changes. These commands cover only its own.")?;
+    }
+
     let work = format!("nova/{}", workload.name);
-    output::print(&match &fetched.start {
-        None => format!("To review it, and then take it:\n  git diff HEAD...{work}\n  git merge {work}\n"),
-        Some(start) => format!(
-            "It started from your uncommitted changes. To review its own, and then take them:\n  \
-             git diff {start} {work}\n  git diff --binary {start} {work} | git apply\n"
-        ),
-    })
+    let commands = match &fetched.patch_base {
+        None => format!("git diff HEAD...{work}\n  git merge {work}"),
+        Some(base) => format!("git diff {base} {work}\n  git diff --binary {base} {work} | git apply"),
+    };
+    output::print(&format!("To review it, and then take it:\n  {commands}\n"))
 }
 
 fn with_spinner<T>(message: &'static str, task: impl FnOnce() -> T) -> T {

@@ -132,3 +132,20 @@ fn git_clone_uses_secret() {
     let request = host.requests().pop().unwrap();
     assert_eq!(request["headers"]["authorization"], "Basic eC1hY2Nlc3MtdG9rZW46czNjcjN0LXZhbHVl");
 }
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn checkout_cannot_retarget_secret() {
+    let Some(host) = Host::enter(&checkout_cannot_retarget_secret).map(Host::rootless) else { return };
+    host.script("echo first-value > first; echo second-value > second; echo private-value > .env; ln -s first key");
+    host.script("ln -s work/key ~/own");
+    host.nova(&format!("{RUN} -d --name app --secret TOKEN@api.example.com,file=../own {} sleep 9999", image(&host)));
+    assert_eq!(received_token(&host), "first-value");
+
+    host.script("ln -sf .env key");
+    wait_until("the secret is withdrawn", || received_token(&host).is_null());
+
+    // The user's own link may change.
+    host.script("ln -sf work/second ~/own");
+    wait_until("the new value is sent", || received_token(&host) == "second-value");
+}

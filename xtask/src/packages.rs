@@ -1,11 +1,11 @@
-//! npm and PyPI packages that are installed into the cache. Only the listed packages are pinned, and their dependencies
-//! are resolved at installation.
+//! npm, PyPI and conda-forge packages that are installed into the cache, and stay off `PATH`. Only the listed packages
+//! are pinned, and their dependencies are resolved at installation.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::cache::Entry;
-use crate::report;
+use crate::{pinned, report};
 
 pub(crate) const MCP_PYTHON: PackageSet =
     PackageSet { name: "mcp-python", registry: Registry::PyPi, packages: &[("mcp", "2.4.1")] };
@@ -31,6 +31,9 @@ pub(crate) const DOCKER_CLIENTS: PackageSet = PackageSet {
     registry: Registry::PyPi,
     packages: &[("testcontainers", "4.15.0"), ("inspect-ai", "0.3.299")],
 };
+/// Keep this at the newest release. Git gains settings that run programs, such as `hook.*` in 2.54.
+pub(crate) const GIT: PackageSet =
+    PackageSet { name: "newest-git", registry: Registry::Conda, packages: &[("git", "2.56.0")] };
 
 /// Packages that share one relocatable directory. Tests locate it with `nova_testkit::programs::package_dir`.
 pub(crate) struct PackageSet {
@@ -45,6 +48,8 @@ enum Registry {
     Npm,
     /// The directory is a `PYTHONPATH` entry for the system's Python.
     PyPi,
+    /// The directory is a prefix with `bin` and `lib`.
+    Conda,
 }
 
 impl PackageSet {
@@ -56,7 +61,7 @@ impl PackageSet {
     /// Installs the packages if necessary.
     pub(crate) fn install(&self) -> anyhow::Result<()> {
         let step = format!("downloading {}", self.name);
-        self.entry()?.get_or_install(|dir| report::command(&step, &mut self.installer(dir)).map(drop))?;
+        self.entry()?.get_or_install(|dir| report::command(&step, &mut self.installer(dir)?).map(drop))?;
         Ok(())
     }
 
@@ -65,20 +70,25 @@ impl PackageSet {
         Entry::new(self.name, &versions.join("-"))
     }
 
-    /// Returns a command that installs the packages without running any of their code.
-    fn installer(&self, dir: &Path) -> Command {
+    /// Returns a command that installs the packages. npm and pip run none of their code.
+    fn installer(&self, dir: &Path) -> anyhow::Result<Command> {
         match self.registry {
             Registry::Npm => {
                 let mut npm = Command::new("npm");
                 npm.args(["install", "--ignore-scripts", "--no-audit", "--no-fund", "--prefix"]).arg(dir);
                 npm.args(self.packages.iter().map(|(name, version)| format!("{name}@{version}")));
-                npm
+                Ok(npm)
             }
             Registry::PyPi => {
                 let mut pip = Command::new("/usr/bin/python3");
                 pip.args(["-m", "pip", "install", "--quiet", "--only-binary", ":all:", "--target"]).arg(dir);
                 pip.args(self.packages.iter().map(|(name, version)| format!("{name}=={version}")));
-                pip
+                Ok(pip)
+            }
+            Registry::Conda => {
+                let mut conda = pinned::conda_installer(dir)?;
+                conda.args(self.packages.iter().map(|(name, version)| format!("{name}={version}")));
+                Ok(conda)
             }
         }
     }

@@ -201,9 +201,7 @@ impl Pinned {
         let run = |verb, command: &mut Command| report::command(&format!("{verb} {name} {version}"), command).map(drop);
         match source {
             Conda(packages) => {
-                let installer = ["micromamba", "mamba", "conda"].into_iter().find_map(paths::find);
-                let mut conda = Command::new(installer.context("install micromamba to get it from conda-forge")?);
-                conda.args(["create", "--yes", "--override-channels", "--channel", "conda-forge", "--prefix"]).arg(dir);
+                let mut conda = conda_installer(dir)?;
                 run("downloading", conda.args(packages.iter().map(|package| format!("{package}={version}"))))
             }
             Go(package) => {
@@ -238,6 +236,14 @@ impl Pinned {
     fn is_in(&self, dir: &Path) -> bool {
         self.programs.iter().all(|program| dir.join(program).is_file())
     }
+}
+
+/// Returns a command that installs its further arguments from conda-forge into the prefix `dir`.
+pub(crate) fn conda_installer(dir: &Path) -> anyhow::Result<Command> {
+    let installer = ["micromamba", "mamba", "conda"].into_iter().find_map(paths::find);
+    let mut conda = Command::new(installer.context("install micromamba to get it from conda-forge")?);
+    conda.args(["create", "--yes", "--override-channels", "--channel", "conda-forge", "--prefix"]).arg(dir);
+    Ok(conda)
 }
 
 /// Builds containerd as a dependency of an empty module, because `go install` rejects its `go.mod`.

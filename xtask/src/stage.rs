@@ -61,7 +61,7 @@ impl Stage {
     }
 }
 
-/// Returns the directory of each installed set of npm or PyPI packages, by name.
+/// Returns the directory of each installed set of packages, by name.
 fn package_dirs() -> BTreeMap<&'static str, PathBuf> {
     let sets = TOOLS.iter().map(|(_, tool)| tool).filter(|tool| matches!(tool, Tool::Packages(_)));
     sets.filter_map(|set| Some((set.name(), set.find()?))).collect()

@@ -73,7 +73,7 @@ pub(crate) enum Tool {
     /// The container runtime and etcd, unpacked into the cache.
     NodePackages,
     Cached(&'static Pinned),
-    /// npm or PyPI packages in the cache.
+    /// npm, PyPI or conda-forge packages in the cache.
     Packages(&'static PackageSet),
     /// The test clients in `tests/clients/go`.
     GoClients,
@@ -174,6 +174,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Agents], Packages(&packages::CODEX)),
     (&[Agents], Packages(&packages::AIDER)),
     (&[Registry], Packages(&packages::DOCKER_PY)),
+    (&[Registry], Packages(&packages::GIT)),
     (&[Docker], Packages(&packages::DOCKER_CLIENTS)),
     (&[Docker], Cached(&pinned::DOCKER)),
     (&[Docker], Cached(&pinned::DOCKER_COMPOSE)),

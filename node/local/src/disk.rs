@@ -35,13 +35,30 @@ impl Space {
     pub fn is_low(self) -> bool {
         self.free < self.floor
     }
+
+    /// Returns the amount that saving a workload's work may take. That is a little even on a low disk, so that the
+    /// user can then remove the workload.
+    pub(crate) fn usable(self) -> u64 {
+        // A file system without a limit reports a total of zero.
+        if self.floor == 0 {
+            return u64::MAX;
+        }
+
+        let spare = self.free.saturating_sub(self.floor);
+        spare.max(self.free.min(self.reserve))
+    }
 }
 
 impl Resource {
     pub const ALL: [Self; 2] = [Self::Bytes, Self::Inodes];
 
     pub fn measure(self, home: &Home) -> Space {
-        let Ok(stat) = statvfs(home.dir()) else { return Space::default() };
+        self.measure_at(home.dir())
+    }
+
+    /// Measures the file system of any directory.
+    pub(crate) fn measure_at(self, dir: &Path) -> Space {
+        let Ok(stat) = statvfs(dir) else { return Space::default() };
         match self {
             Self::Bytes => {
                 let floor = floor(stat.blocks() * stat.fragment_size());

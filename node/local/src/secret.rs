@@ -83,10 +83,26 @@ pub fn check_files(workload: &Workload, others: &[&Workload]) -> anyhow::Result<
 }
 
 /// Opens the current file of one of `owner`'s secrets, after the same checks as at its creation.
-pub(crate) fn reopen(home: &Home, file: &WatchedFile, owner: &Workload, all: &[&Workload]) -> anyhow::Result<File> {
+///
+/// `first_read` is its real path at that time, which the user may have approved.
+pub(crate) fn reopen(
+    home: &Home,
+    file: &WatchedFile,
+    first_read: Option<&Path>,
+    owner: &Workload,
+    all: &[&Workload],
+) -> anyhow::Result<File> {
     let shared = SharedPaths::load(home)?.with_work_dir(&file.work_dir).with_mounts(&owner.guest.mounts);
     let real = shared.resolve(&file.path)?;
     check_not_shared(&real, all)?;
+
+    // A `git pull` can point a symlink at the project's `.env`.
+    ensure!(
+        first_read == Some(&real) || !shared.has_untrusted_link(&file.path)?,
+        "{} now leads to {}, through a symlink in a checkout: restore it, or create the workload again",
+        file.path.display(),
+        real.display()
+    );
 
     shares::open_regular(&real).with_context(|| format!("failed to open {}", real.display()))
 }

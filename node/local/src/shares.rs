@@ -38,6 +38,7 @@ pub struct SharedPaths {
     mounted: BTreeSet<PathBuf>,
     /// The state directory. It is compared by inode, since it may be mounted at several paths.
     home: Option<Metadata>,
+    state_dir: Option<PathBuf>,
 }
 
 impl SharedPaths {
@@ -49,6 +50,7 @@ impl SharedPaths {
             work_dir: Some(work_dir),
             mounted: BTreeSet::new(),
             home: Some(home.dir().metadata()?),
+            state_dir: Some(home.dir().to_owned()),
         })
     }
 
@@ -93,14 +95,16 @@ impl SharedPaths {
         self.paths.iter().any(|share| real.starts_with(share))
     }
 
-    /// Returns whether a share contains the real path `from`, but not `to`.
-    pub(crate) fn leaves_share(&self, from: &Path, to: &Path) -> bool {
-        self.paths.iter().any(|share| from.starts_with(share) && !to.starts_with(share))
+    /// Returns whether an absolute path passes through a symlink in a share or a checkout.
+    pub(crate) fn has_untrusted_link(&self, path: &Path) -> io::Result<bool> {
+        let mut links = Vec::new();
+        walk(path, &mut links)?;
+        Ok(links.iter().any(|link| self.contains(parent_dir(link))))
     }
 
-    /// Returns whether any part of the directory at the real path has been shared writable.
-    pub(crate) fn overlaps_share(&self, dir: &Path) -> bool {
-        self.paths.iter().any(|share| dir.starts_with(share) || share.starts_with(dir))
+    /// Returns the real path of the state directory.
+    pub(crate) fn state_dir(&self) -> Option<&Path> {
+        self.state_dir.as_deref()
     }
 
     /// Opens a file for reading, without following a symlink that [`Self::resolve`] has not checked.

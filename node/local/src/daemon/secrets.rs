@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -64,12 +65,13 @@ pub(super) async fn refresh(node: &Node, entry: &Entry) -> Result<Notes, Error> 
     let mut notes = Notes::new();
     for secret in &entry.workload().secrets {
         let Some(file) = secret.watched.clone() else { continue };
+        let first_read = secret.file.clone();
         let home = node.home.clone();
         let owner = entry.workload();
         let snapshot = node.snapshot();
 
         let variable = &secret.variable;
-        match blocking(move || Ok(read(&home, &file, &owner, &snapshot))).await? {
+        match blocking(move || Ok(read(&home, &file, first_read.as_deref(), &owner, &snapshot))).await? {
             FileState::Valid(value) => store(node, entry, secret, Some(value)).await?,
             FileState::Invalid(error) => notes.push(format!("warning: {variable} keeps its last value: {error:#}")),
             FileState::Unavailable(error) => {
@@ -82,8 +84,14 @@ pub(super) async fn refresh(node: &Node, entry: &Entry) -> Result<Notes, Error> 
     Ok(notes)
 }
 
-fn read(home: &Home, file: &WatchedFile, owner: &Workload, snapshot: &Snapshot) -> FileState {
-    match secret::reopen(home, file, owner, &snapshot.all()).map(secret::read_value) {
+fn read(
+    home: &Home,
+    file: &WatchedFile,
+    first_read: Option<&Path>,
+    owner: &Workload,
+    snapshot: &Snapshot,
+) -> FileState {
+    match secret::reopen(home, file, first_read, owner, &snapshot.all()).map(secret::read_value) {
         Ok(Ok(value)) => FileState::Valid(value),
         Ok(Err(error)) => FileState::Invalid(error),
         Err(error) => FileState::Unavailable(error),

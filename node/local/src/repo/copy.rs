@@ -6,12 +6,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
-use std::io::{self, Seek};
+use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Context, ensure};
 use nova_daemon::files::parent_dir;
@@ -21,9 +20,10 @@ use nova_proto::local::Notes;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2, readlinkat};
 use rustix::io::Errno;
 
-use super::git::{self, AUTHOR, AUTHOR_EMAIL, Git, IndexEntry, ObjectId};
+use super::git::{self, AUTHOR, AUTHOR_EMAIL, IndexEntry, ObjectId};
+use super::jail::JailedGit;
 use super::origin::Origin;
-use super::snapshot::Snapshot;
+use super::snapshot::{Snapshot, Source};
 use super::workspace::{Record, Workspace};
 use crate::home::create_private_dir;
 
@@ -31,6 +31,7 @@ use crate::home::create_private_dir;
 struct NewRepository<'a> {
     origin: &'a Origin,
     dir: PathBuf,
+    git: JailedGit,
     index: Vec<IndexEntry>,
     notes: Notes,
 }
@@ -42,21 +43,27 @@ pub fn copy(origin: &Origin, workspace: &Workspace, mounts: &[MountSpec]) -> any
 
     let mut record = Record {
         origin: origin.root.clone(),
-        object_format: origin.run(&["rev-parse", "--show-object-format"])?,
-        base: origin.find("HEAD^{commit}")?,
+        object_format: origin.object_format.clone(),
+        base: origin.git.find("HEAD^{commit}")?,
         shallow: origin.shallow_commits()?,
         excludes: origin.excludes()? + &exclude_mount_points(mounts),
-        config: origin.comparison_config(),
+        config: origin.settings.comparison_config()?,
         ..Record::default()
     };
 
     let dir = workspace.dir().join("new");
-    let mut new = NewRepository { origin, dir, index: origin.read_index()?, notes: Notes::new() };
+    fs::create_dir(&dir)?;
+    let git = JailedGit::new()?.in_repository(&dir, &dir.join(".git")).writing(&dir)?;
+
+    let mut new = NewRepository { origin, dir, git, index: origin.git.read_index()?, notes: Notes::new() };
     new.init(&record)?;
     new.copy_history(record.base.as_ref())?;
     new.copy_working_tree(workspace.home.dir())?;
 
-    if origin.has_unfinished_operation()? {
+    if let Some(path) = origin.skipped_include() {
+        new.notes.push(format!("warning: the settings in {path:?}, which .git/config includes, were not applied"));
+    }
+    if origin.has_unfinished_operation() {
         new.notes
             .push("warning: the copy has the files of your unfinished merge or rebase, but cannot continue it".into());
     }
@@ -70,8 +77,8 @@ pub fn copy(origin: &Origin, workspace: &Workspace, mounts: &[MountSpec]) -> any
 
 /// Keeps the user's uncommitted changes, so that a fetch can tell them from the guest's.
 fn record_start(origin: &Origin, workspace: &Workspace, dir: &Path, record: &mut Record) -> anyhow::Result<()> {
-    let snapshot = Snapshot::take(workspace, dir, record)?;
-    if !origin.has_tree(record.base.as_ref(), &snapshot.tree)? {
+    let snapshot = Snapshot::take(&Source { workspace, record, dir, destination: workspace.dir() })?;
+    if !origin.git.has_tree(record.base.as_ref(), &snapshot.tree)? {
         io::copy(&mut snapshot.pack(record)?, &mut File::create(workspace.start_pack())?)?;
         record.start_tree = Some(snapshot.tree.clone());
     }
@@ -102,10 +109,9 @@ fn exclude_mount_points(mounts: &[MountSpec]) -> String {
 
 impl NewRepository<'_> {
     fn init(&self, record: &Record) -> anyhow::Result<()> {
-        fs::create_dir(&self.dir)?;
-        self.run(&["init", "--quiet", "--template=", "--object-format", &record.object_format])?;
-        self.run(&["config", "user.name", AUTHOR])?;
-        self.run(&["config", "user.email", AUTHOR_EMAIL])?;
+        self.git.run(&["init", "--quiet", "--template=", "--object-format", &record.object_format])?;
+        self.git.run(&["config", "user.name", AUTHOR])?;
+        self.git.run(&["config", "user.email", AUTHOR_EMAIL])?;
 
         // Tools expect these parts of the default template.
         for name in [".git/hooks", ".git/info"] {
@@ -125,9 +131,9 @@ impl NewRepository<'_> {
         let mut revisions = git::lines(head);
         let mut updates = String::new();
 
-        let branch = self.origin.run(&["symbolic-ref", "--quiet", "HEAD"]).ok();
+        let branch = self.origin.git.query(&["symbolic-ref", "--quiet", "HEAD"])?;
         if let Some(branch) = &branch {
-            self.run(&["symbolic-ref", "HEAD", branch])?;
+            self.git.run(&["symbolic-ref", "HEAD", branch])?;
         }
 
         if let Some(head) = head {
@@ -135,7 +141,7 @@ impl NewRepository<'_> {
 
             // Builds derive their version from tags.
             let args = ["for-each-ref", "--format=%(refname) %(objectname)", "--merged", head.as_str(), "refs/tags"];
-            for (name, id) in self.origin.run(&args)?.lines().filter_map(|line| line.split_once(' ')) {
+            for (name, id) in self.origin.git.run(&args)?.lines().filter_map(|line| line.split_once(' ')) {
                 revisions.extend(git::lines([id]));
                 updates += &format!("update {name} {id}\n");
             }
@@ -145,29 +151,25 @@ impl NewRepository<'_> {
         revisions.extend(git::lines(staged.map(|entry| &entry.id)));
         self.copy_objects(&revisions)?;
 
-        self.pipe(&["update-ref", "--no-deref", "--stdin"], updates.as_bytes()).map(drop)
+        self.git.pipe(&["update-ref", "--no-deref", "--stdin"], updates.as_bytes()).map(drop)
     }
 
     fn copy_objects(&mut self, revisions: &[u8]) -> anyhow::Result<()> {
-        let mut sender = self.origin.command();
-        sender.args(["pack-objects", "-q", "--revs", "--stdout", "--delta-base-offset"]);
-        let mut receiver = self.command();
-        receiver.args(["index-pack", "--stdin"]);
+        let mut sender = vec!["pack-objects", "-q", "--revs", "--stdout", "--delta-base-offset"];
+        let mut receiver = vec!["index-pack", "--stdin"];
 
-        if self.origin.is_partial() {
-            sender.arg("--missing=allow-any");
-            receiver.arg("--promisor");
-            self.run(&["config", "remote.origin.promisor", "true"])?;
+        if self.origin.settings.is_partial_clone() {
+            sender.push("--missing=allow-any");
+            receiver.push("--promisor");
+            self.git.run(&["config", "remote.origin.promisor", "true"])?;
             self.notes
                 .push("warning: the repository is a partial clone, so the copy lacks the same objects".to_owned());
         }
 
-        let pack = tempfile::tempfile_in(&self.dir)?;
-        git::output(sender.stdout(pack.try_clone()?), git::input_file(revisions)?)?;
+        let pack = self.origin.git.pipe_to_file(&sender, revisions, &self.dir)?;
         Footprint { bytes: pack.metadata()?.len(), inodes: 1 }.check(&self.dir)?;
 
-        (&pack).rewind()?;
-        git::output(&mut receiver, pack).map(drop)
+        self.git.pipe_from_file(&receiver, pack).map(drop)
     }
 
     /// Copies the index and the files, except those in the directory `private`.
@@ -198,10 +200,10 @@ impl NewRepository<'_> {
         paths.retain(|path| !self.origin.root.join(path).starts_with(private));
         self.copy_files(&paths)?;
 
-        self.write_index(&self.index)?;
-        self.skip(&absent)?;
-        self.pipe(&["checkout-index", "--force", "-z", "--stdin"], &git::join_paths(stored))?;
-        self.run(&["update-index", "-q", "--unmerged", "--refresh"])?;
+        self.git.write_index(&self.index)?;
+        self.git.skip(&absent)?;
+        self.git.pipe(&["checkout-index", "--force", "-z", "--stdin"], &git::join_paths(stored))?;
+        self.git.run(&["update-index", "-q", "--unmerged", "--refresh"])?;
 
         self.warn("submodules and nested repositories are not copied", &nested);
         self.warn("files of Git LFS and other filters are copied as Git stores them, such as pointers", &filtered);
@@ -229,14 +231,6 @@ impl NewRepository<'_> {
 
     fn warn(&mut self, problem: &str, paths: &BTreeSet<PathBuf>) {
         self.notes.extend(super::warning(problem, paths));
-    }
-
-    fn command(&self) -> Command {
-        let mut command = git::command(&self.dir);
-        // The user's own configuration defines filters.
-        command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
-        command.env("GIT_CONFIG_NOSYSTEM", "1").env("GIT_ALLOW_PROTOCOL", "");
-        command
     }
 }
 
@@ -266,10 +260,4 @@ fn copy_file(from: &Path, to: &Path) -> io::Result<Option<PathBuf>> {
         copy.set_modified(metadata.modified()?)?;
     }
     Ok(None)
-}
-
-impl Git for NewRepository<'_> {
-    fn pipe(&self, args: &[&str], input: &[u8]) -> anyhow::Result<Vec<u8>> {
-        git::output(self.command().args(args), git::input_file(input)?)
-    }
 }

@@ -6,21 +6,20 @@ use std::io::{ErrorKind, Seek};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
-use nova_images::space::Footprint;
 use nova_proto::local::{Notes, Workload};
 use serde::Serialize;
 
-use super::git::{self, Git, ObjectId};
+use super::git::{self, ObjectId};
 use super::origin::Origin;
-use super::snapshot::Snapshot;
+use super::snapshot::{Snapshot, Source};
+use super::space;
 use super::workspace::{Record, Workspace};
+use crate::disk;
 use crate::home::Home;
 use crate::shares::SharedPaths;
 
 /// Maximum length of the part of a ref's name that the guest chooses, in characters.
 const MAX_LABEL_LEN: usize = 100;
-/// A pack up to this size is imported even on a low disk, so that the user can then remove the workload.
-const MAX_UNCHECKED_BYTES: u64 = 4 << 20;
 
 /// The result of [`fetch`].
 #[derive(Debug, Serialize)]
@@ -35,6 +34,8 @@ pub struct Fetched {
     pub omitted: Vec<String>,
     /// The ref of the files that the guest started with, if they had uncommitted changes.
     pub start: Option<String>,
+    /// The commit to compare the first ref with, if its work must be taken as a patch instead of merged.
+    pub patch_base: Option<String>,
     /// Warnings about the effects of a merge.
     pub notes: Notes,
 }
@@ -63,67 +64,80 @@ pub fn fetch(home: &Home, workload: &Workload, path: Option<&Path>) -> anyhow::R
     ensure!(is_present, "{} is no longer a repository: name another with --repo", record.origin.display());
     let origin = Origin::find(path.unwrap_or(&record.origin), &SharedPaths::load(home)?)?;
 
-    let snapshot = Snapshot::take(&workspace, workspace.tree(), &record)?;
-    import_pack(&origin, &workspace, snapshot.pack(&record)?).context("its objects were refused")?;
+    if disk::is_low(home) {
+        disk::adjust_reserves(home);
+    }
 
-    import_start(&origin, &workspace, workload, &mut record)?;
+    let snapshot = import_snapshot(&origin, &workspace, &record)?;
+    import_start(&origin, &workspace, &snapshot, workload, &mut record)?;
 
-    let earlier = [&record.snapshot_commit, &record.merged_commit];
-    let merged = earlier.into_iter().flatten().find(|commit| origin.is_ancestor(commit, "HEAD")).cloned();
-    record.merged_commit = merged;
+    let user_head = origin.git.find("HEAD^{commit}")?;
+    record.merged_commit = find_merged(&origin, user_head.as_ref(), &record)?;
 
+    let mut notes = check_new_files(&origin, &snapshot.tree)?;
     let head = snapshot.head.clone().or(record.base.clone());
-    let parents = choose_parents(&origin, head.as_ref(), record.merged_commit.as_ref());
+    let parents = choose_parents(&origin, head.as_ref(), &record, &mut notes)?;
     let message = format!("Uncommitted changes of {}\n\nWorkload: {}\n", workload.name, workload.pod_uid);
     let commit = commit_files(&origin, &snapshot.tree, &parents, record.snapshot_commit.as_ref(), &message)?;
 
     let commits = name_commits(workload, &commit, record.start_commit.as_ref(), &snapshot);
     check_complete(&origin, &commits)?;
 
-    let has_uncommitted = !origin.has_tree(head.as_ref(), &snapshot.tree)?;
-    let notes = check_new_files(&origin, &snapshot.tree)?;
-
-    let mut refs = Vec::new();
-    for (name, commit) in commits {
-        refs.push(update_ref(&origin, name, &commit, &record)?);
-    }
+    let has_uncommitted = !origin.git.has_tree(head.as_ref(), &snapshot.tree)?;
+    let start = record.start_commit.as_ref().map(|_| start_ref(workload));
+    let fallback_base = check_merge_base(&origin, user_head.as_ref(), &commit, &record, &mut notes)?;
+    let patch_base = start.clone().or(fallback_base);
+    let refs = update_refs(&origin, commits, &record)?;
 
     record.saved_commits = snapshot.commits().cloned().collect();
     record.saved_tree = Some(snapshot.tree);
     record.snapshot_commit = Some(commit).filter(|commit| Some(commit) != head.as_ref());
-    workspace.save(&record)?;
-
-    let start = record.start_commit.map(|_| start_ref(workload));
-    Ok(Fetched { repository: origin.root, refs, has_uncommitted, omitted: snapshot.omitted, start, notes })
-}
-
-fn import_pack(origin: &Origin, workspace: &Workspace, mut pack: File) -> anyhow::Result<()> {
-    let footprint = Footprint { bytes: pack.metadata()?.len(), inodes: 0 };
-    if footprint.bytes > MAX_UNCHECKED_BYTES {
-        footprint.check(workspace.dir())?;
-        footprint.check(&origin.root)?;
+    if let Err(error) = workspace.save(&record) {
+        notes.push(format!("warning: `nova rm` will not know of this fetch, and needs --discard: {error:#}"));
     }
 
+    Ok(Fetched { repository: origin.root, refs, has_uncommitted, omitted: snapshot.omitted, start, patch_base, notes })
+}
+
+fn import_snapshot(origin: &Origin, workspace: &Workspace, record: &Record) -> anyhow::Result<Snapshot> {
+    let source = Source { workspace, record, dir: workspace.tree(), destination: &origin.objects_dir() };
+    let snapshot = Snapshot::take(&source)?.shrink_to_fit(&source)?;
+
+    import_pack(origin, snapshot.pack(record)?, snapshot.scratch_dir())?;
+    Ok(snapshot)
+}
+
+fn import_pack(origin: &Origin, mut pack: File, scratch_dir: &Path) -> anyhow::Result<()> {
+    ensure!(
+        pack.metadata()?.len() <= space::usable(&origin.objects_dir()).bytes,
+        "the disk of {} is full: free some space, or name a clone on another disk with --repo",
+        origin.root.display()
+    );
+
     // Git leaves a refused pack where it was writing it.
-    let quarantine = tempfile::tempdir_in(workspace.dir())?;
-    let mut check = origin.command();
-    check.args(["index-pack", "--stdin", "--fsck-objects"]).arg(quarantine.path().join("new.pack"));
-    git::output(&mut check, pack.try_clone()?)?;
+    let quarantine = tempfile::tempdir_in(scratch_dir)?;
+    let copy = quarantine.path().join("new.pack");
+    let mut checker = origin.git.clone();
+    checker.jail.write(quarantine.path());
+
+    let args = ["index-pack", "--stdin", "--fsck-objects", &copy.to_string_lossy()];
+    checker.pipe_from_file(&args, pack.try_clone()?).context("its objects were refused")?;
     drop(quarantine);
 
     pack.rewind()?;
-    git::output(origin.command().args(["index-pack", "--stdin"]), pack).map(drop)
+    origin.object_writer()?.pipe_from_file(&["index-pack", "--stdin"], pack).map(drop)
 }
 
 /// Commits the uncommitted changes that the copy had.
 fn import_start(
     origin: &Origin,
     workspace: &Workspace,
+    snapshot: &Snapshot,
     workload: &Workload,
     record: &mut Record,
 ) -> anyhow::Result<()> {
     let Some(tree) = &record.start_tree else { return Ok(()) };
-    import_pack(origin, workspace, File::open(workspace.start_pack())?)?;
+    import_pack(origin, File::open(workspace.start_pack())?, snapshot.scratch_dir())?;
 
     let message = format!("Uncommitted changes before {}\n", workload.name);
     let commit = commit_files(origin, tree, record.base.as_slice(), record.start_commit.as_ref(), &message)?;
@@ -131,13 +145,70 @@ fn import_start(
     Ok(())
 }
 
-/// The guest does not know the commit of an earlier fetch. If the user has `merged` it, the next one must descend from
-/// it, or the same changes would conflict with themselves.
-fn choose_parents(origin: &Origin, head: Option<&ObjectId>, merged: Option<&ObjectId>) -> Vec<ObjectId> {
-    match (head, merged) {
-        (Some(head), Some(merged)) if origin.is_ancestor(head, merged.as_str()) => vec![merged.clone()],
-        _ => head.into_iter().chain(merged).cloned().collect(),
+/// Returns the latest commit that a fetch has made and the user has merged.
+fn find_merged(origin: &Origin, user_head: Option<&ObjectId>, record: &Record) -> anyhow::Result<Option<ObjectId>> {
+    let Some(user_head) = user_head else { return Ok(None) };
+
+    for commit in record.snapshot_commit.iter().chain(&record.merged_commit) {
+        if origin.is_ancestor(commit, user_head)? {
+            return Ok(Some(commit.clone()));
+        }
     }
+    Ok(None)
+}
+
+/// Returns the guest's `head`, and the commits of the user that the result must also descend from.
+fn choose_parents(
+    origin: &Origin,
+    head: Option<&ObjectId>,
+    record: &Record,
+    notes: &mut Notes,
+) -> anyhow::Result<Vec<ObjectId>> {
+    let mut parents = Vec::from_iter(head.cloned());
+
+    // The guest does not know the commit of an earlier fetch. Without it, the same changes would conflict.
+    if let Some(merged) = &record.merged_commit {
+        if let Some(head) = head
+            && origin.is_ancestor(head, merged)?
+        {
+            parents.clear();
+        }
+        parents.push(merged.clone());
+        return Ok(parents);
+    }
+
+    // A guest that chooses the merge bases can undo the user's commits, while `git diff HEAD...` shows nothing of it.
+    if let (Some(head), Some(base)) = (head, &record.base)
+        && !origin.is_ancestor(base, head)?
+        && origin.has_commit(base)?
+    {
+        notes.push(format!(
+            "warning: its HEAD does not descend from your commit {}: look for undone work",
+            base.short()
+        ));
+        parents.push(base.clone());
+    }
+    Ok(parents)
+}
+
+/// Returns a base for a patch, unless `git diff HEAD...COMMIT` shows all that a merge would change. The diff uses one
+/// merge base, and the merge all of them.
+fn check_merge_base(
+    origin: &Origin,
+    user_head: Option<&ObjectId>,
+    commit: &ObjectId,
+    record: &Record,
+    notes: &mut Notes,
+) -> anyhow::Result<Option<String>> {
+    let Some(user_head) = user_head else { return Ok(None) };
+    let bases = origin.git.query(&["merge-base", "--all", user_head.as_str(), commit.as_str()])?.unwrap_or_default();
+    if bases.lines().count() == 1 {
+        return Ok(None);
+    }
+
+    notes.push("warning: it has no single merge base with your HEAD, so `git diff HEAD...` may hide changes".into());
+    let base = record.merged_commit.as_ref().or(record.base.as_ref()).unwrap_or(user_head);
+    Ok(Some(base.short().to_owned()))
 }
 
 /// Returns a commit that has `tree`: the only parent, the commit of the `previous` fetch, or a new child of `parents`.
@@ -149,33 +220,32 @@ fn commit_files(
     message: &str,
 ) -> anyhow::Result<ObjectId> {
     if let [parent] = parents
-        && origin.has_tree(Some(parent), tree)?
+        && origin.git.has_tree(Some(parent), tree)?
     {
         return Ok(parent.clone());
     }
 
     if let Some(previous) = previous
-        && origin.has_tree(Some(previous), tree)?
-        && origin.pipe(&["rev-parse", &format!("{previous}^@")], b"")? == git::lines(parents)
+        && origin.git.has_tree(Some(previous), tree)?
+        && origin.git.pipe(&["rev-parse", &format!("{previous}^@")], b"")? == git::lines(parents)
     {
         return Ok(previous.clone());
     }
 
-    let mut command = origin.command();
-    command.args(["commit-tree", "--no-gpg-sign", tree.as_str()]);
+    let mut args = vec!["commit-tree", tree.as_str()];
     for parent in parents {
-        command.args(["-p", parent.as_str()]);
+        args.extend(["-p", parent.as_str()]);
     }
 
-    let output = git::output(&mut command, git::input_file(message.as_bytes())?)?;
+    let output = origin.object_writer()?.pipe(&args, message.as_bytes())?;
     ObjectId::parse(String::from_utf8_lossy(&output).trim_end())
 }
 
 /// Warns about the new files of `tree` that a merge would handle badly. It overwrites an ignored file without asking.
 fn check_new_files(origin: &Origin, tree: &ObjectId) -> anyhow::Result<Notes> {
-    let listing = origin.pipe(&["ls-tree", "-r", "-z", "--name-only", tree.as_str()], b"")?;
+    let listing = origin.git.pipe(&["ls-tree", "-r", "-z", "--name-only", tree.as_str()], b"")?;
     let mut paths = BTreeSet::from_iter(git::split_paths(&listing));
-    for entry in origin.read_index()? {
+    for entry in origin.git.read_index()? {
         paths.remove(&entry.path);
     }
 
@@ -201,7 +271,7 @@ fn name_commits(
     workload: &Workload,
     main: &ObjectId,
     start: Option<&ObjectId>,
-    snapshot: &Snapshot<'_>,
+    snapshot: &Snapshot,
 ) -> BTreeMap<String, ObjectId> {
     let prefix = format!("nova/{}", workload.name);
     let mut commits = BTreeMap::from([(prefix.clone(), main.clone())]);
@@ -224,32 +294,50 @@ fn name_commits(
 /// Checks that the repository has every object that the commits need, as `git fetch` does.
 fn check_complete(origin: &Origin, commits: &BTreeMap<String, ObjectId>) -> anyhow::Result<()> {
     let mut args = vec!["rev-list", "--quiet", "--objects", "--stdin", "--not", "--all"];
-    if origin.is_partial() {
+    if origin.settings.is_partial_clone() {
         args.push("--exclude-promisor-objects");
     }
 
     let revisions = git::lines(commits.values().map(|commit| format!("{commit}^{{commit}}")));
-    origin.pipe(&args, &revisions).context("its history is incomplete in this repository")?;
+    origin.git.pipe(&args, &revisions).context("its history is incomplete in this repository")?;
     Ok(())
 }
 
-fn update_ref(origin: &Origin, name: String, commit: &ObjectId, record: &Record) -> anyhow::Result<FetchedRef> {
-    let mut previous = None;
-    let updates = match origin.find(&format!("refs/{name}"))? {
-        None => format!("create refs/{name} {commit}\n"),
-        Some(old) if is_superseded(origin, &old, commit, record)? => format!("update refs/{name} {commit} {old}\n"),
-        Some(old) => {
-            let backup = previous.insert(format!("{name}+was+{}", old.short()));
-            format!("update refs/{backup} {old}\nupdate refs/{name} {commit} {old}\n")
-        }
-    };
+/// Writes all refs in one transaction.
+fn update_refs(
+    origin: &Origin,
+    commits: BTreeMap<String, ObjectId>,
+    record: &Record,
+) -> anyhow::Result<Vec<FetchedRef>> {
+    let listing = origin.git.run(&["for-each-ref", "--format=%(refname:lstrip=1) %(objectname)", "refs/nova"])?;
+    let existing: BTreeMap<_, _> = listing.lines().filter_map(|line| line.split_once(' ')).collect();
 
-    origin.pipe(&["update-ref", "--no-deref", "--create-reflog", "-m", "nova fetch", "--stdin"], updates.as_bytes())?;
-    Ok(FetchedRef { name, commit: commit.to_string(), previous })
+    let mut updates = String::new();
+    let mut refs = Vec::new();
+    for (name, commit) in commits {
+        let mut previous = None;
+        match existing.get(name.as_str()) {
+            None => updates += &format!("create refs/{name} {commit}\n"),
+            Some(old) => {
+                let old = ObjectId::parse(old)?;
+                if old != commit && !is_superseded(origin, &old, &commit, record)? {
+                    let backup = previous.insert(format!("{name}+was+{}", old.short()));
+                    updates += &format!("update refs/{backup} {old}\n");
+                }
+                updates += &format!("update refs/{name} {commit} {old}\n");
+            }
+        }
+
+        refs.push(FetchedRef { name, commit: commit.to_string(), previous });
+    }
+
+    let args = ["update-ref", "--no-deref", "--create-reflog", "-m", "nova fetch", "--stdin"];
+    origin.ref_writer()?.pipe(&args, updates.as_bytes())?;
+    Ok(refs)
 }
 
 /// Returns whether `new` continues `old`. This workload's earlier uncommitted changes stay only in the reflog.
 fn is_superseded(origin: &Origin, old: &ObjectId, new: &ObjectId, record: &Record) -> anyhow::Result<bool> {
-    let dropped = origin.run(&["rev-list", "--max-count=2", old.as_str(), &format!("^{new}"), "--"])?;
+    let dropped = origin.git.run(&["rev-list", "--max-count=2", old.as_str(), &format!("^{new}"), "--"])?;
     Ok(dropped.is_empty() || record.snapshot_commit.as_ref().is_some_and(|own| own.as_str() == dropped))
 }

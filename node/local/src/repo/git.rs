@@ -6,18 +6,21 @@ use std::fs::File;
 use std::io::{self, Seek, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus};
+use std::process::ExitStatus;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 
-/// Turns off the settings with which a repository can make plumbing commands run a program.
-pub(super) const SAFE_OPTIONS: [&str; 6] =
-    ["--no-pager", "--no-replace-objects", "-c", "core.fsmonitor=", "-c", "core.hooksPath=/dev/null"];
+use super::jail::JailedGit;
+
+/// A directory that does not exist.
+pub(super) const NO_DIR: &str = "/nonexistent";
 /// The author of commits that the user has not made.
 pub(super) const AUTHOR: &str = "nova";
 pub(super) const AUTHOR_EMAIL: &str = "nova@nova.invalid";
+/// The options with which `git ls-files` lists untracked files.
+pub(super) const UNTRACKED: [&str; 2] = ["--others", "--exclude-standard"];
 /// Maximum length of quoted error output, in characters.
 const MAX_ERROR_LEN: usize = 500;
 
@@ -37,36 +40,49 @@ pub(super) struct IndexEntry {
     pub(super) is_assumed: bool,
 }
 
-/// A repository in which commands can be run.
-pub(super) trait Git {
-    /// Runs a command with `input`, and returns its output.
-    fn pipe(&self, args: &[&str], input: &[u8]) -> anyhow::Result<Vec<u8>>;
+/// A command that has failed.
+#[derive(Debug, thiserror::Error)]
+#[error("git: {message}")]
+pub(super) struct GitError {
+    code: Option<i32>,
+    /// The end of its error output, which may quote a guest, with control characters escaped.
+    message: String,
+}
 
+impl JailedGit {
     /// Returns the output of a command, without the final newline.
-    fn run(&self, args: &[&str]) -> anyhow::Result<String> {
+    pub(super) fn run(&self, args: &[&str]) -> anyhow::Result<String> {
         Ok(String::from_utf8_lossy(&self.pipe(args, b"")?).trim_end_matches('\n').to_owned())
     }
 
+    /// Like [`Self::run`], for a command whose exit code 1 means that there is no result.
+    pub(super) fn query(&self, args: &[&str]) -> anyhow::Result<Option<String>> {
+        match self.run(args) {
+            Err(error) if error.downcast_ref().is_some_and(GitError::is_no_result) => Ok(None),
+            output => output.map(Some),
+        }
+    }
+
     /// Returns the object that `revision` names, if there is one.
-    fn find(&self, revision: &str) -> anyhow::Result<Option<ObjectId>> {
+    pub(super) fn find(&self, revision: &str) -> anyhow::Result<Option<ObjectId>> {
         let output = self.pipe(&["cat-file", "--batch-check=%(objectname)"], &lines([revision]))?;
         Ok(ObjectId::parse(String::from_utf8_lossy(&output).trim_end()).ok())
     }
 
     /// Returns whether `commit` exists, and has exactly the files of `tree`.
-    fn has_tree(&self, commit: Option<&ObjectId>, tree: &ObjectId) -> anyhow::Result<bool> {
+    pub(super) fn has_tree(&self, commit: Option<&ObjectId>, tree: &ObjectId) -> anyhow::Result<bool> {
         let Some(commit) = commit else { return Ok(false) };
         Ok(self.find(&format!("{commit}^{{tree}}"))?.as_ref() == Some(tree))
     }
 
-    fn read_index(&self) -> anyhow::Result<Vec<IndexEntry>> {
+    pub(super) fn read_index(&self) -> anyhow::Result<Vec<IndexEntry>> {
         let output = self.pipe(&["ls-files", "-z", "--stage", "-v"], b"")?;
         let entries: Option<Vec<_>> = split(&output).map(IndexEntry::parse).collect();
         entries.context("git listed an invalid index entry")
     }
 
     /// Fills the index, without timestamps or flags.
-    fn write_index(&self, entries: &[IndexEntry]) -> anyhow::Result<()> {
+    pub(super) fn write_index(&self, entries: &[IndexEntry]) -> anyhow::Result<()> {
         let mut input = Vec::new();
         for IndexEntry { mode, id, stage, path, .. } in entries {
             write!(input, "{mode} {id} {stage}\t")?;
@@ -77,7 +93,7 @@ pub(super) trait Git {
     }
 
     /// Sets the skip-worktree bit, so that missing files do not count as deleted.
-    fn skip(&self, paths: &[&Path]) -> anyhow::Result<()> {
+    pub(super) fn skip(&self, paths: &[&Path]) -> anyhow::Result<()> {
         if !paths.is_empty() {
             self.pipe(&["update-index", "--skip-worktree", "-z", "--stdin"], &join_paths(paths))?;
         }
@@ -85,8 +101,19 @@ pub(super) trait Git {
     }
 
     /// Lists the untracked files that are not ignored, and [nested repositories](is_repository).
-    fn untracked(&self) -> anyhow::Result<Vec<PathBuf>> {
-        Ok(split_paths(&self.pipe(&["ls-files", "-z", "--others", "--exclude-standard"], b"")?))
+    pub(super) fn untracked(&self) -> anyhow::Result<Vec<PathBuf>> {
+        self.list_files(&UNTRACKED)
+    }
+
+    pub(super) fn list_files(&self, options: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
+        let output = self.pipe(&[&["ls-files", "-z"], options].concat(), b"")?;
+        Ok(split_paths(&output))
+    }
+}
+
+impl GitError {
+    pub(super) fn is_no_result(&self) -> bool {
+        self.code == Some(1)
     }
 }
 
@@ -127,37 +154,18 @@ impl IndexEntry {
     }
 }
 
-/// Returns a `git` command for the working tree `dir`, outside the jail. It uses no transport, so a partial clone
-/// fetches nothing.
-pub(super) fn command(dir: &Path) -> Command {
-    let mut command = Command::new("git");
-    for (name, _) in std::env::vars_os() {
-        if name.as_bytes().starts_with(b"GIT_") && !name.as_bytes().starts_with(b"GIT_CONFIG_") {
-            command.env_remove(name);
-        }
-    }
-
-    command.env("GIT_ALLOW_PROTOCOL", "").env("GIT_NO_LAZY_FETCH", "1");
-    command.current_dir(dir).args(SAFE_OPTIONS);
-    command
-}
-
-/// Runs a command to completion, and returns its output.
-pub(super) fn output(command: &mut Command, input: File) -> anyhow::Result<Vec<u8>> {
-    let output = command.stdin(input).output().context("failed to run git; install it")?;
-    check_exit(output.status, &output.stderr)?;
-    Ok(output.stdout)
-}
-
-/// Fails with the start of a command's error output, which may quote a guest.
-pub(super) fn check_exit(status: ExitStatus, errors: &[u8]) -> anyhow::Result<()> {
+pub(super) fn check_exit(status: ExitStatus, errors: &[u8]) -> Result<(), GitError> {
     if status.success() {
         return Ok(());
     }
 
-    let text: String = String::from_utf8_lossy(errors).trim().chars().take(MAX_ERROR_LEN).collect();
-    ensure!(!text.is_empty(), "git failed ({status})");
-    bail!("git: {}", nova_daemon::terminal::escape(&text.replace('\n', "; ")))
+    let text = String::from_utf8_lossy(errors).trim().replace('\n', "; ");
+    let text = match text.char_indices().nth_back(MAX_ERROR_LEN) {
+        Some((start, _)) => format!("...{}", &text[start..]),
+        None if text.is_empty() => status.to_string(),
+        None => text,
+    };
+    Err(GitError { code: status.code(), message: nova_daemon::terminal::escape(&text).to_string() })
 }
 
 /// Returns a file to use as standard input. Unlike a pipe, it cannot deadlock with the output.
@@ -168,7 +176,7 @@ pub(super) fn input_file(contents: &[u8]) -> io::Result<File> {
     Ok(file)
 }
 
-/// Returns whether a result of [`Git::untracked`] is another repository.
+/// Returns whether a result of [`JailedGit::untracked`] is another repository.
 pub(super) fn is_repository(path: &Path) -> bool {
     path.as_os_str().as_bytes().ends_with(b"/")
 }
@@ -186,7 +194,7 @@ pub(super) fn split_paths(output: &[u8]) -> Vec<PathBuf> {
     split(output).map(|path| OsStr::from_bytes(path).into()).collect()
 }
 
-fn split(output: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub(super) fn split(output: &[u8]) -> impl Iterator<Item = &[u8]> {
     output.split_inclusive(|byte| *byte == 0).filter_map(|record| record.strip_suffix(b"\0"))
 }
 

@@ -1,136 +1,209 @@
-//! Runs Git on a guest's files, in a jail that has no other data, no network and no shell.
+//! Runs Git in a jail that has one repository, and no network, shell or variables of the user.
 
+use std::ffi::OsString;
 use std::fs::File;
-use std::io::{Read, Seek};
+use std::io::{self, Read, Seek};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::thread::{self, ScopedJoinHandle};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use nova_agent::launch::{Jail, Launch, Role};
-use nova_daemon::files::read_bounded;
+use nova_daemon::files::{parent_dir, read_bounded};
 
-use super::git::{self, Git, SAFE_OPTIONS};
-use super::workspace::Workspace;
+use super::git::{self, AUTHOR, AUTHOR_EMAIL, NO_DIR};
+use super::space::DiskWatch;
 use crate::admin::poll;
-use crate::disk::Resource;
-use crate::{host, trash};
+use crate::host;
 
-/// Time allowed for one command, which may hash every file. A guest can block it with a FIFO.
-const TIMEOUT: Duration = Duration::from_secs(600);
-/// The same for a command that only lists refs or the index.
-const LIST_TIMEOUT: Duration = Duration::from_secs(60);
+/// Default time allowed for one command, which may pack a long history.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Bounds the output that is held in memory. This is an index of about two million files.
 const MAX_OUTPUT_BYTES: u64 = 256 << 20;
-const MAX_ERROR_BYTES: u64 = 4096;
+const MAX_ERROR_BYTES: usize = 4096;
+/// Keeps Git from trying to run a repository's programs, which would fail in the jail.
+const OPTIONS: [&str; 6] =
+    ["--no-pager", "--no-replace-objects", "-c", "core.fsmonitor=", "-c", "core.hooksPath=/dev/null"];
+const VARIABLES: [(&str, &str); 8] = [
+    // Without it, Git fails on a setting that starts with `~`.
+    ("HOME", NO_DIR),
+    ("GIT_CONFIG_NOSYSTEM", "1"),
+    ("GIT_ALLOW_PROTOCOL", ""),
+    ("GIT_NO_LAZY_FETCH", "1"),
+    ("GIT_AUTHOR_NAME", AUTHOR),
+    ("GIT_AUTHOR_EMAIL", AUTHOR_EMAIL),
+    ("GIT_COMMITTER_NAME", AUTHOR),
+    ("GIT_COMMITTER_EMAIL", AUTHOR_EMAIL),
+];
 
-/// A guest's working tree, which is read-only, with one of two Git directories.
-pub(super) struct JailedGit<'a> {
-    workspace: &'a Workspace,
-    tree: &'a Path,
-    /// A writable Git directory to use instead of the guest's. It is deleted on drop.
-    scratch: Option<PathBuf>,
-    /// timeout(1), in a user namespace that can read the files of subordinate IDs.
-    wrapper: Command,
+/// The host's Git, with the files that it may use. Each command gets a new jail.
+#[derive(Debug, Clone)]
+pub(super) struct JailedGit {
+    pub(super) jail: Jail,
+    pub(super) timeout: Duration,
+    /// A directory whose file system no command may fill.
+    pub(super) watched: Option<PathBuf>,
+    /// The arguments before the subcommand.
+    options: Vec<String>,
+    /// The command line of timeout(1), in a user namespace that can read the files of subordinate IDs.
+    wrapper: Vec<OsString>,
 }
 
-impl<'a> JailedGit<'a> {
-    pub(super) fn new(workspace: &'a Workspace, tree: &'a Path, scratch: Option<PathBuf>) -> anyhow::Result<Self> {
-        Ok(Self { workspace, tree, scratch, wrapper: host::as_root("timeout")? })
-    }
-
-    /// Like [`Git::pipe`], and returns the output as a temporary file.
-    pub(super) fn pipe_to_file(&self, args: &[&str], input: &[u8]) -> anyhow::Result<File> {
-        let tree = self.tree.to_string_lossy();
-        let git_dir = self.scratch.as_deref().unwrap_or(Path::new(".git")).to_string_lossy();
-        let location = ["-C", &tree, "--git-dir", &git_dir, "--work-tree=."];
-
-        self.execute("git", &[&location[..], &SAFE_OPTIONS, args].concat(), input)
-    }
-
-    /// Lists the FIFOs that Git might open, relative to the working tree.
-    pub(super) fn find_fifos(&self) -> anyhow::Result<Vec<PathBuf>> {
-        let tree = self.tree.to_string_lossy();
-        let args = [&tree, "-ignore_readdir_race", "-path", "*/.git*", "-xtype", "p", "-printf", r"%P\0"];
-
-        let output = self.execute("find", &args, b"")?;
-        Ok(git::split_paths(&read_bounded(output, MAX_OUTPUT_BYTES)?))
-    }
-
-    fn execute(&self, program: &str, args: &[&str], input: &[u8]) -> anyhow::Result<File> {
-        let limit = if self.scratch.is_some() { TIMEOUT } else { LIST_TIMEOUT };
-        let mut output = tempfile::tempfile_in(self.workspace.dir())?;
-        let mut errors = tempfile::tempfile_in(self.workspace.dir())?;
-
-        let mut command = self.command(program, args, limit)?;
-        command.stdin(git::input_file(input)?).stdout(output.try_clone()?).stderr(errors.try_clone()?);
-        let mut child = command.spawn().with_context(|| format!("failed to run {program}"))?;
-
-        let status = self.wait(&mut child, limit);
-        if status.is_err() {
-            killpg(Pid::from_raw(child.id().cast_signed()), Signal::SIGKILL)?;
-            child.wait()?;
+impl JailedGit {
+    /// Describes a jail without a repository.
+    pub(super) fn new() -> anyhow::Result<Self> {
+        let mut jail = Jail::new(Role::RepositoryTool, None);
+        for (name, value) in VARIABLES {
+            jail.env(name, value);
         }
 
-        let mut message = Vec::new();
-        errors.rewind()?;
-        errors.take(MAX_ERROR_BYTES).read_to_end(&mut message)?;
-        git::check_exit(status?, &message)?;
+        let timeout = host::as_root("timeout")?;
+        let mut wrapper = vec![timeout.get_program().to_owned()];
+        wrapper.extend(timeout.get_args().map(OsString::from));
+
+        Ok(Self { jail, timeout: DEFAULT_TIMEOUT, watched: None, options: OPTIONS.map(String::from).into(), wrapper })
+    }
+
+    /// Adds the read-only working tree `tree`. If `git_dir` is outside it, the caller must add that too.
+    pub(super) fn in_repository(mut self, tree: &Path, git_dir: &Path) -> Self {
+        self.jail.read(tree);
+
+        let tree = tree.to_string_lossy();
+        let git_dir = git_dir.to_string_lossy();
+        self.options.extend(["-C", &tree, "--git-dir", &git_dir, "--work-tree=."].map(String::from));
+        self
+    }
+
+    /// Returns a copy that can also write to `dir`, as its owner.
+    pub(super) fn writing(&self, dir: &Path) -> anyhow::Result<Self> {
+        let metadata = dir.symlink_metadata().with_context(|| format!("failed to read {dir:?}"))?;
+
+        let mut git = self.clone();
+        git.jail.write(dir);
+        git.jail.run_as_owner(&metadata);
+        Ok(git)
+    }
+
+    /// Overrides a setting that is a path.
+    pub(super) fn set_path(&mut self, key: &str, path: &Path) {
+        self.options.extend(["-c".to_owned(), format!("{key}={}", path.display())]);
+    }
+
+    /// Runs a command with `input`, and returns its output.
+    pub(super) fn pipe(&self, args: &[&str], input: &[u8]) -> anyhow::Result<Vec<u8>> {
+        self.pipe_from_file(args, git::input_file(input)?)
+    }
+
+    pub(super) fn pipe_from_file(&self, args: &[&str], input: File) -> anyhow::Result<Vec<u8>> {
+        let mut command = self.command("git", &self.options, args)?;
+        self.execute(command.stdin(input).stdout(Stdio::piped()))
+    }
+
+    /// Like [`Self::pipe`], and returns the output as a temporary file in `dir`.
+    pub(super) fn pipe_to_file(&self, args: &[&str], input: &[u8], dir: &Path) -> anyhow::Result<File> {
+        let mut output = tempfile::tempfile_in(dir)?;
+        let mut command = self.command("git", &self.options, args)?;
+        self.execute(command.stdin(git::input_file(input)?).stdout(output.try_clone()?))?;
 
         output.rewind()?;
         Ok(output)
     }
 
-    fn command(&self, program: &str, args: &[&str], limit: Duration) -> anyhow::Result<Command> {
-        let mut jail = Jail::new(Role::RepositoryTool, None);
-        jail.read(self.tree);
-        if let Some(scratch) = &self.scratch {
-            jail.write(scratch);
-        }
+    /// Runs find(1) on `dir`, parts of which this process may be unable to read.
+    pub(super) fn search(&self, dir: &Path, expression: &[&str]) -> anyhow::Result<Vec<u8>> {
+        let options = [dir.display().to_string(), "-ignore_readdir_race".to_owned()];
+        let mut command = self.command("find", &options, expression)?;
+        self.execute(command.stdin(Stdio::null()).stdout(Stdio::piped()))
+    }
 
-        let program = host::find(program).with_context(|| format!("{program} is missing: install it"))?;
+    fn command(&self, name: &str, options: &[String], args: &[&str]) -> anyhow::Result<Command> {
+        let program = host::find(name).with_context(|| format!("{name} is missing: install it"))?.canonicalize()?;
+
+        // A relocatable build has its libraries in `$ORIGIN/../lib`. The jail has no `/proc` to derive that from.
+        let bin_dir = parent_dir(&program);
+        let mut jail = self.jail.clone();
+        jail.system(bin_dir.with_file_name("lib"));
+        jail.env("LD_ORIGIN_PATH", bin_dir.to_string_lossy());
+
         let mut words = vec![program.display().to_string()];
+        words.extend_from_slice(options);
         words.extend(args.iter().map(|arg| (*arg).to_owned()));
         let launch = Launch::with_private_network(words).in_jail(jail);
 
         // The wrapper ends the jail if this process is killed first.
-        let mut command = Command::new(self.wrapper.get_program());
-        command.args(self.wrapper.get_args()).arg("--signal=KILL").arg((limit.as_secs() + 1).to_string());
+        let mut command = Command::new(&self.wrapper[0]);
+        command.args(&self.wrapper[1..]).arg("--signal=KILL").arg((self.timeout.as_secs() + 1).to_string());
         command.args(["unshare", "--pid", "--fork", "--kill-child", "--"]);
         command.arg(host::require("nova-agent")?).args(launch.to_args()).process_group(0);
         Ok(command)
     }
 
-    /// Waits for a command. It may use a little space on a low disk, so that the user can fetch and then free more.
-    fn wait(&self, child: &mut Child, limit: Duration) -> anyhow::Result<ExitStatus> {
-        let home = &self.workspace.home;
-        let initial = Resource::ALL.map(|resource| resource.measure(home).free);
+    /// Runs a command to completion. Its output and errors stay in memory, since the disk may be full.
+    fn execute(&self, command: &mut Command) -> anyhow::Result<Vec<u8>> {
+        let mut child = command.stderr(Stdio::piped()).spawn().context("failed to start the jail of git")?;
+        let stdout = child.stdout.take();
+        let stderr = child.stderr.take();
 
-        let status = poll(limit, || {
-            for (resource, initial) in Resource::ALL.into_iter().zip(initial) {
-                let space = resource.measure(home);
-                ensure!(!space.is_low() || space.free + space.reserve >= initial, "the disk is nearly full");
+        thread::scope(|scope| {
+            let output = stdout.map(|pipe| scope.spawn(|| Ok(read_bounded(pipe, MAX_OUTPUT_BYTES)?)));
+            let errors = stderr.map(|pipe| scope.spawn(|| read_tail(pipe)));
+
+            let status = self.wait(&mut child);
+            if status.is_err() {
+                killpg(Pid::from_raw(child.id().cast_signed()), Signal::SIGKILL)?;
+                child.wait()?;
             }
-            Ok(child.try_wait()?)
+
+            let output = join(output)?;
+            git::check_exit(status?, &join(errors)?)?;
+            Ok(output)
+        })
+    }
+
+    fn wait(&self, child: &mut Child) -> anyhow::Result<ExitStatus> {
+        let watch = self.watched.as_deref().map(DiskWatch::start);
+
+        let status = poll(self.timeout, || {
+            let status = child.try_wait()?;
+            let is_filling = status.is_none() && watch.as_ref().is_some_and(DiskWatch::is_exhausted);
+            ensure!(!is_filling, "the disk is nearly full");
+            Ok(status)
         })?;
-        status.with_context(|| format!("git did not finish within {limit:?}"))
+        status.with_context(|| format!("git did not finish within {:?}", self.timeout))
     }
 }
 
-impl Git for JailedGit<'_> {
-    fn pipe(&self, args: &[&str], input: &[u8]) -> anyhow::Result<Vec<u8>> {
-        Ok(read_bounded(self.pipe_to_file(args, input)?, MAX_OUTPUT_BYTES)?)
-    }
+fn join(reader: Option<ScopedJoinHandle<'_, io::Result<Vec<u8>>>>) -> anyhow::Result<Vec<u8>> {
+    let Some(reader) = reader else { return Ok(Vec::new()) };
+    let bytes = reader.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    bytes.context("failed to read the output of git")
 }
 
-impl Drop for JailedGit<'_> {
-    fn drop(&mut self) {
-        if let Some(scratch) = &self.scratch {
-            // The next snapshot retries.
-            let _ = trash::remove_tree(scratch);
-        }
+/// Reads a stream to its end, and returns the last part. Git prints its error after any number of warnings.
+fn read_tail(mut stream: impl Read) -> io::Result<Vec<u8>> {
+    let mut tail = Vec::new();
+    while stream.by_ref().take(MAX_ERROR_BYTES as u64).read_to_end(&mut tail)? > 0 {
+        tail.drain(..tail.len().saturating_sub(MAX_ERROR_BYTES));
+    }
+    Ok(tail)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+
+    use super::*;
+
+    #[test]
+    fn error_survives_many_warnings() {
+        let errors = "warning: LF will be replaced\n".repeat(1000) + "fatal: no space\n";
+        let tail = read_tail(errors.as_bytes()).unwrap();
+
+        let message = git::check_exit(ExitStatus::from_raw(128 << 8), &tail).unwrap_err().to_string();
+        assert!(message.ends_with("fatal: no space") && message.len() < 600, "{message}");
     }
 }

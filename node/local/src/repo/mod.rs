@@ -3,18 +3,24 @@
 //! ```text
 //! user's repository --copy--> workspace <==share==> guest
 //!         ^                       |
-//!         +-- fsck <-- pack <-- snapshot, by git in a jail
+//!         +-- fsck <-- pack <-- snapshot
 //! ```
+//!
+//! Both repositories are untrusted, so every step runs Git in a jail.
 //!
 //! A workspace is a private directory on the host, so its work survives any failure of the guest, and can be fetched
 //! while the node is stopped.
 
 mod copy;
+mod dirs;
 mod fetch;
 mod git;
 mod jail;
 mod origin;
+mod settings;
 mod snapshot;
+mod space;
+mod staging;
 mod workspace;
 
 use std::collections::BTreeSet;
@@ -26,7 +32,7 @@ use nova_proto::local::Workload;
 pub use self::copy::copy;
 pub use self::fetch::{Fetched, FetchedRef, fetch};
 pub use self::origin::Origin;
-use self::snapshot::Snapshot;
+use self::snapshot::{Snapshot, Source};
 pub use self::workspace::Workspace;
 use crate::home::Home;
 
@@ -49,7 +55,8 @@ pub fn check_fetched(home: &Home, workload: &Workload) -> anyhow::Result<()> {
 fn describe_unfetched(workspace: &Workspace, name: &str) -> anyhow::Result<Option<String>> {
     let _lock = workspace.lock()?;
     let record = workspace.load()?;
-    let snapshot = Snapshot::take(workspace, workspace.tree(), &record)?;
+    let source = Source { workspace, record: &record, dir: workspace.tree(), destination: &record.origin };
+    let snapshot = Snapshot::take(&source)?;
 
     if !snapshot.is_saved(&record)? {
         return Ok(Some(format!("{name} has unfetched work: run `nova fetch {name}`")));

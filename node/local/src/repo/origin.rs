@@ -1,21 +1,18 @@
-//! The user's repository. A guest may have written to it through an earlier share, so its configuration runs nothing,
-//! and must not redirect Git to other files.
+//! The user's repository. It may come from an archive, or a guest may have written to it through a share, so Git uses
+//! it only in the jail, and without its configuration.
 
 use std::collections::BTreeSet;
-use std::ffi::OsStr;
-use std::fs;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::{Context, bail, ensure};
-use nova_daemon::files::{self, parent_dir, unless_missing};
+use nova_daemon::files;
 
-use super::git::{self, AUTHOR, AUTHOR_EMAIL, Git, ObjectId};
+use super::dirs::{self, GitDirs};
+use super::git::{self, ObjectId, UNTRACKED};
+use super::jail::JailedGit;
+use super::settings::{ATTRIBUTES_KEY, EXCLUDES_KEY, Settings};
 use crate::shares::SharedPaths;
 
-/// Linux's `PATH_MAX`.
-const MAX_LINK_BYTES: u64 = 4096;
 const MAX_EXCLUDE_BYTES: u64 = 1 << 20;
 /// The entries of a Git directory that show an unfinished operation.
 const OPERATION_FILES: [&str; 5] = ["MERGE_HEAD", "CHERRY_PICK_HEAD", "REVERT_HEAD", "rebase-merge", "rebase-apply"];
@@ -27,13 +24,21 @@ pub struct Origin {
     pub root: PathBuf,
     /// The directory that the user has named, relative to `root`.
     pub prefix: PathBuf,
+    /// Can write nothing.
+    pub(super) git: JailedGit,
+    pub(super) settings: Settings,
+    /// `sha1` or `sha256`.
+    pub(super) object_format: String,
+    dirs: GitDirs,
+    /// The real path of the user's global ignore patterns.
+    user_excludes: Option<PathBuf>,
 }
 
 impl Origin {
     /// Finds the working tree that contains the directory `path`.
     ///
     /// # Errors
-    /// Fails if there is none, or if its Git directory was shared writable and now refers to files elsewhere.
+    /// Fails if there is none, or if its `.git` refers to files that are not its own.
     pub fn find(path: &Path, shared: &SharedPaths) -> anyhow::Result<Self> {
         let real = shared.resolve(path)?;
         ensure!(real.is_dir(), "{} is not a directory", path.display());
@@ -43,78 +48,116 @@ impl Origin {
         };
         ensure!(root.to_str().is_some(), "{} is not UTF-8: rename it", root.display());
 
-        let origin = Self { root: root.to_owned(), prefix: real.strip_prefix(root)?.to_owned() };
-        if let Some(link) = origin.find_planted_link(shared)? {
-            bail!("{link:?} refers to other files, and a workload may have planted it: use a new clone");
-        }
+        let origin = Self::open(root, real.strip_prefix(root)?, shared)?;
 
         // A repository of dotfiles contains every other directory in the user's home.
-        if root != real && !origin.read_index()?.iter().any(|entry| entry.path.starts_with(&origin.prefix)) {
+        if root != real && !origin.git.read_index()?.iter().any(|entry| entry.path.starts_with(&origin.prefix)) {
             bail!("{real:?} has no tracked files: run `git init` there, or name the repository {root:?}");
         }
         Ok(origin)
     }
 
-    pub(super) fn command(&self) -> Command {
-        let mut command = git::command(&self.root);
-        // Overrides `core.worktree`. Git still checks the repository's owner, which `--git-dir` would skip.
-        command.arg("--work-tree=.").env("GIT_CEILING_DIRECTORIES", parent_dir(&self.root));
-        command.envs([("GIT_AUTHOR_NAME", AUTHOR), ("GIT_AUTHOR_EMAIL", AUTHOR_EMAIL)]);
-        command.envs([("GIT_COMMITTER_NAME", AUTHOR), ("GIT_COMMITTER_EMAIL", AUTHOR_EMAIL)]);
-        command
+    fn open(root: &Path, prefix: &Path, shared: &SharedPaths) -> anyhow::Result<Self> {
+        let git = JailedGit::new()?;
+        let dirs = GitDirs::find(root, &git)?;
+
+        let mut git = git.in_repository(root, &dirs.own);
+        git.jail.read(&dirs.common);
+        if let Some(state_dir) = shared.state_dir().filter(|dir| dir.starts_with(root)) {
+            git.jail.hide(state_dir);
+        }
+
+        // Unlike `git config`, this fails on a format that the host's Git does not know.
+        let object_format = git.run(&["rev-parse", "--show-object-format"])?;
+        let settings = Settings::read(&git)?;
+        git.jail.file(dirs.common.join("config"), settings.repository_config()?);
+
+        let user_excludes = add_user_file(&mut git, EXCLUDES_KEY, &settings.user_file(EXCLUDES_KEY, "ignore"));
+        add_user_file(&mut git, ATTRIBUTES_KEY, &settings.user_file(ATTRIBUTES_KEY, "attributes"));
+
+        Ok(Self { root: root.to_owned(), prefix: prefix.to_owned(), git, settings, object_format, dirs, user_excludes })
+    }
+
+    pub(super) fn objects_dir(&self) -> PathBuf {
+        self.dirs.common.join("objects")
+    }
+
+    /// Returns a Git that can add objects. It parses a guest's pack, so hooks and refs stay read-only.
+    pub(super) fn object_writer(&self) -> anyhow::Result<JailedGit> {
+        self.git.writing(&self.objects_dir())
+    }
+
+    pub(super) fn ref_writer(&self) -> anyhow::Result<JailedGit> {
+        self.git.writing(&self.dirs.common)
     }
 
     /// Returns the commits at which the history of a shallow clone ends.
     pub(super) fn shallow_commits(&self) -> anyhow::Result<Vec<ObjectId>> {
-        let text = unless_missing(fs::read_to_string(self.dir("--git-common-dir")?.join("shallow")))?;
-        text.unwrap_or_default().lines().map(ObjectId::parse).collect()
+        let contents = dirs::read(&self.dirs.common.join("shallow"))?.unwrap_or_default();
+        String::from_utf8_lossy(&contents).lines().map(ObjectId::parse).collect()
     }
 
-    pub(super) fn is_partial(&self) -> bool {
-        self.run(&["config", "--get-regexp", r"^(remote\..*\.promisor|extensions\.partialclone)$"]).is_ok()
+    pub(super) fn has_unfinished_operation(&self) -> bool {
+        OPERATION_FILES.iter().any(|name| self.dirs.own.join(name).symlink_metadata().is_ok())
     }
 
-    pub(super) fn has_unfinished_operation(&self) -> anyhow::Result<bool> {
-        let dir = self.dir("--git-dir")?;
-        Ok(OPERATION_FILES.iter().any(|name| dir.join(name).exists()))
+    /// Returns whether both commits exist, and `commit` is in the history of `descendant`.
+    pub(super) fn is_ancestor(&self, commit: &ObjectId, descendant: &ObjectId) -> anyhow::Result<bool> {
+        if commit == descendant {
+            return Ok(true);
+        }
+
+        let result = self.git.query(&["merge-base", "--is-ancestor", commit.as_str(), descendant.as_str()]);
+        if result.is_err() && !(self.has_commit(commit)? && self.has_commit(descendant)?) {
+            return Ok(false);
+        }
+        Ok(result?.is_some())
     }
 
-    pub(super) fn is_ancestor(&self, commit: &ObjectId, descendant: &str) -> bool {
-        self.run(&["merge-base", "--is-ancestor", commit.as_str(), descendant]).is_ok()
+    pub(super) fn has_commit(&self, commit: &ObjectId) -> anyhow::Result<bool> {
+        Ok(self.git.find(&format!("{commit}^{{commit}}"))?.is_some())
     }
 
     /// Returns the user's and the repository's ignore patterns that are in no `.gitignore`.
     pub(super) fn excludes(&self) -> anyhow::Result<String> {
-        // The repository's own `core.excludesFile` could name any of the user's files.
-        let global = self.path(&["config", "--global", "--includes", "--path", "core.excludesFile"]);
-        let global = global.ok().or_else(default_excludes_file);
-        let local = self.dir("--git-common-dir")?.join("info/exclude");
+        let global = match &self.user_excludes {
+            Some(path) => files::read(path, MAX_EXCLUDE_BYTES).with_context(|| format!("failed to read {path:?}"))?,
+            None => Vec::new(),
+        };
+        let local = dirs::read(&self.dirs.common.join("info/exclude"))?.unwrap_or_default();
 
-        let mut patterns = String::new();
-        for path in global.into_iter().chain([local]).filter(|path| path.is_file() && path.is_absolute()) {
-            let text = files::read(&path, MAX_EXCLUDE_BYTES).with_context(|| format!("failed to read {path:?}"))?;
-            patterns += &String::from_utf8_lossy(&text);
-            patterns.push('\n');
-        }
-        Ok(patterns)
+        Ok(format!("{}\n{}\n", String::from_utf8_lossy(&global), String::from_utf8_lossy(&local)))
     }
 
-    /// Returns a configuration file with the settings that decide whether a file has changed.
-    pub(super) fn comparison_config(&self) -> String {
-        let mut config = "[core]\n".to_owned();
-        for key in ["autocrlf", "filemode", "symlinks"] {
-            if let Ok(value) = self.run(&["config", "--type=bool-or-str", &format!("core.{key}")])
-                && matches!(value.as_str(), "true" | "false" | "input")
-            {
-                config += &format!("\t{key} = {value}\n");
-            }
-        }
-        config
+    /// Like [`JailedGit::untracked`], and also applies the repository's own `core.excludesFile`.
+    ///
+    /// # Errors
+    /// Fails if that file is not in the jail. Without its patterns, the result could have the user's secrets.
+    pub(super) fn untracked(&self) -> anyhow::Result<Vec<PathBuf>> {
+        let named = self.settings.repository_file(EXCLUDES_KEY);
+        let real = named.and_then(|path| real_file(&self.root.join(path)));
+        let Some(real) = real.filter(|real| Some(real) != self.user_excludes.as_ref()) else {
+            return self.git.untracked();
+        };
+
+        ensure!(
+            real.starts_with(&self.root) || real.starts_with(&self.dirs.common),
+            "the repository's core.excludesFile names {real:?}, which is outside it: run `git config --unset \
+             core.excludesFile`, and add the patterns that you need to .git/info/exclude"
+        );
+        self.git.list_files(&[UNTRACKED, ["--exclude-from", &real.to_string_lossy()]].concat())
+    }
+
+    /// Returns a file that the repository's configuration includes, and that is not in the jail.
+    pub(super) fn skipped_include(&self) -> Option<PathBuf> {
+        let named = self.settings.repository_file("include.path")?;
+        let real = real_file(&self.dirs.common.join(named))?;
+        Some(real).filter(|real| !real.starts_with(&self.root) && !real.starts_with(&self.dirs.common))
     }
 
     /// Returns those of `paths` that have a `filter` attribute.
     pub(super) fn filtered<'a>(&self, paths: impl Iterator<Item = &'a PathBuf>) -> anyhow::Result<BTreeSet<PathBuf>> {
-        let output = self.pipe(&["check-attr", "-z", "--stdin", "filter"], &git::join_paths(paths))?;
+        let output = self.git.pipe(&["check-attr", "-z", "--stdin", "filter"], &git::join_paths(paths))?;
 
         let mut filtered = BTreeSet::new();
         for [path, _attribute, value] in git::split_paths(&output).as_chunks::<3>().0 {
@@ -124,82 +167,22 @@ impl Origin {
         }
         Ok(filtered)
     }
-
-    fn dir(&self, option: &str) -> anyhow::Result<PathBuf> {
-        Ok(self.root.join(self.path(&["rev-parse", option])?).canonicalize()?)
-    }
-
-    /// Returns the exact path that a command prints. After any conversion, the checks could examine a decoy.
-    fn path(&self, args: &[&str]) -> anyhow::Result<PathBuf> {
-        let output = self.pipe(args, b"")?;
-        let path = output.strip_suffix(b"\n").context("git printed no path")?;
-        Ok(OsStr::from_bytes(path).into())
-    }
-
-    /// Returns a file in a share that would make Git read or write outside it.
-    fn find_planted_link(&self, shared: &SharedPaths) -> anyhow::Result<Option<PathBuf>> {
-        let dot_git = self.root.join(".git");
-        let git_dir = self.dir("--git-dir")?;
-        let common_dir = self.dir("--git-common-dir")?;
-
-        // A repository names its linked working trees.
-        let backlink = files::read(&git_dir.join("gitdir"), MAX_LINK_BYTES).unwrap_or_default();
-        let backlink = git_dir.join(String::from_utf8_lossy(&backlink).trim_end());
-        let is_linked = parent_dir(&backlink).canonicalize().is_ok_and(|dir| dir == self.root);
-
-        if shared.leaves_share(&dot_git, &git_dir) && !(is_linked && git_dir != common_dir) {
-            return Ok(Some(dot_git));
-        }
-        if shared.leaves_share(&git_dir, &common_dir) {
-            return Ok(Some(git_dir.join("commondir")));
-        }
-
-        for dir in [git_dir, common_dir] {
-            if shared.overlaps_share(&dir)
-                && let Some(link) = find_link(&dir)?
-            {
-                return Ok(Some(link));
-            }
-        }
-        Ok(None)
-    }
 }
 
-fn default_excludes_file() -> Option<PathBuf> {
-    let config_home = match std::env::var_os("XDG_CONFIG_HOME").filter(|dir| !dir.is_empty()) {
-        Some(dir) => PathBuf::from(dir),
-        None => std::env::home_dir()?.join(".config"),
-    };
-    Some(config_home.join("git/ignore"))
-}
-
-/// Searches a Git directory for alternates, symlinks and special files. Hooks are often symlinks, and are never used.
-fn find_link(git_dir: &Path) -> anyhow::Result<Option<PathBuf>> {
-    let unused = ["hooks", "modules", "fsmonitor--daemon.ipc"].map(|name| git_dir.join(name));
-    let mut pending = vec![git_dir.to_owned()];
-
-    while let Some(dir) = pending.pop() {
-        for entry in fs::read_dir(&dir).with_context(|| format!("failed to read {dir:?}"))? {
-            let entry = entry?;
-            let path = entry.path();
-            let kind = entry.file_type()?;
-
-            if unused.contains(&path) {
-                continue;
-            }
-            if kind.is_dir() {
-                pending.push(path);
-            } else if !kind.is_file() || path.ends_with("objects/info/alternates") {
-                return Ok(Some(path));
-            }
-        }
+/// Points `key` to one of the user's own files. Returns its real path, if that has added it to the jail.
+fn add_user_file(git: &mut JailedGit, key: &str, path: &Path) -> Option<PathBuf> {
+    // Git looks for it in the working tree.
+    if path.is_relative() {
+        git.set_path(key, path);
+        return None;
     }
 
-    Ok(None)
+    let real = real_file(path)?;
+    git.jail.read(&real);
+    git.set_path(key, &real);
+    Some(real)
 }
 
-impl Git for Origin {
-    fn pipe(&self, args: &[&str], input: &[u8]) -> anyhow::Result<Vec<u8>> {
-        git::output(self.command().args(args), git::input_file(input)?)
-    }
+fn real_file(path: &Path) -> Option<PathBuf> {
+    path.canonicalize().ok().filter(|real| real.is_file())
 }

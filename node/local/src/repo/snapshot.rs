@@ -4,26 +4,34 @@
 //! that borrows its objects, and has no filters or hooks. All results are untrusted.
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{bail, ensure};
 
-use super::git::{self, Git, IndexEntry, ObjectId};
+use super::git::{self, IndexEntry, ObjectId};
 use super::jail::JailedGit;
+use super::space::{Budget, ScratchDir};
+use super::staging::{self, Staged, has_files};
 use super::workspace::{Record, Workspace};
-use crate::trash;
 
+/// Time allowed for one command, which may hash every file. A guest can block it with a FIFO.
+const TIMEOUT: Duration = Duration::from_secs(600);
+/// The same for a command that only lists refs or the index.
+const LIST_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of files that are named because they do not fit.
+const MAX_NAMED_FILES: usize = 10;
 /// Bounds the refs that a guest can add to the user's repository.
 const MAX_TIPS: usize = 1000;
 /// Maximum length of a path in a message, in characters.
 const MAX_QUOTED_LEN: usize = 200;
 
 /// The state of a guest's repository.
-pub(super) struct Snapshot<'a> {
-    scratch: JailedGit<'a>,
+pub(super) struct Snapshot {
+    scratch: JailedGit,
+    scratch_dir: ScratchDir,
+    budget: Budget,
     pub(super) head: Option<ObjectId>,
     /// The files of the working tree, except ignored ones.
     pub(super) tree: ObjectId,
@@ -40,6 +48,17 @@ pub(super) struct Tip {
     pub(super) commit: ObjectId,
 }
 
+/// The inputs of a snapshot.
+pub(super) struct Source<'a> {
+    /// The caller holds its lock.
+    pub(super) workspace: &'a Workspace,
+    pub(super) record: &'a Record,
+    /// The working tree.
+    pub(super) dir: &'a Path,
+    /// A directory on the file system that must have room for the result.
+    pub(super) destination: &'a Path,
+}
+
 /// The contents of the guest's `.git`.
 #[derive(Default)]
 struct GuestState {
@@ -51,23 +70,46 @@ struct GuestState {
     omitted: Vec<String>,
 }
 
-impl<'a> Snapshot<'a> {
-    /// Reads the working tree `dir`. If its `.git` is damaged, the result has only the files. The caller holds the
-    /// workspace's lock.
-    pub(super) fn take(workspace: &'a Workspace, dir: &'a Path, record: &Record) -> anyhow::Result<Self> {
-        let guest = JailedGit::new(workspace, dir, None)?;
+impl Snapshot {
+    /// Reads a working tree. If its `.git` is damaged, the result has only the files.
+    pub(super) fn take(source: &Source<'_>) -> anyhow::Result<Self> {
+        let mut guest = JailedGit::new()?.in_repository(source.dir, Path::new(".git"));
+        guest.timeout = LIST_TIMEOUT;
 
         // This only spares the wait for a timeout.
-        let fifos = guest.find_fifos().unwrap_or_default();
+        let listing = guest.search(source.dir, &["-path", "*/.git*", "-xtype", "p", "-printf", r"%P\0"]);
+        let fifos = git::split_paths(&listing.unwrap_or_default());
         if let Some(fifo) = fifos.iter().find(|path| !path.starts_with(".git")) {
             bail!("{} is a FIFO, which Git cannot read", quote(fifo));
         }
 
-        let state = GuestState::read(&guest, dir, &fifos);
-        state.and_then(|state| Self::build(workspace, dir, record, state)).or_else(|error| {
+        let state = GuestState::read(&guest, source.dir, &fifos);
+        state.and_then(|state| Self::build(source, state)).or_else(|error| {
             let omitted = vec![format!("the unreadable history in .git ({error:#})")];
-            Self::build(workspace, dir, record, GuestState { omitted, ..GuestState::default() })
+            Self::build(source, GuestState { omitted, ..GuestState::default() })
         })
+    }
+
+    /// If the guest has committed or staged more than there is room for, returns a snapshot of only its files.
+    pub(super) fn shrink_to_fit(self, source: &Source<'_>) -> anyhow::Result<Self> {
+        let args = ["rev-list", "--objects", "--disk-usage", "--missing=allow-any", "--stdin"];
+        let usage = self.scratch.pipe(&args, &self.new_revisions(source.record)?)?;
+        if self.budget.fits(String::from_utf8_lossy(&usage).trim_end().parse()?) {
+            return Ok(self);
+        }
+
+        let state = GuestState {
+            objects: Some(source.dir.join(".git/objects")),
+            index: self.into_base_index(source.record)?,
+            omitted: vec!["its commits, which do not fit on the disk".to_owned()],
+            ..GuestState::default()
+        };
+        Self::build(source, state)
+    }
+
+    /// Returns a directory for temporary files.
+    pub(super) fn scratch_dir(&self) -> &Path {
+        self.scratch_dir.path()
     }
 
     /// Returns whether the user has all of its commits and files.
@@ -88,34 +130,50 @@ impl<'a> Snapshot<'a> {
 
     /// Returns a pack of the objects that the original copy did not have.
     pub(super) fn pack(&self, record: &Record) -> anyhow::Result<File> {
+        // Without deltas, the pack cannot expand much when it is checked.
+        let args = ["pack-objects", "-q", "--revs", "--stdout", "--no-sparse", "--window=0", "--no-reuse-object"];
+        self.scratch.pipe_to_file(&args, &self.new_revisions(record)?, self.scratch_dir())
+    }
+
+    fn new_revisions(&self, record: &Record) -> anyhow::Result<Vec<u8>> {
         let mut revisions = git::lines(self.commits().chain([&self.tree]));
         if let Some(base) = &record.base
             && self.scratch.find(&format!("{base}^{{tree}}"))?.is_some()
         {
             revisions.extend(format!("^{base}\n^{base}^{{tree}}\n").bytes());
         }
-
-        // Without deltas, the pack cannot expand much when it is checked outside the jail.
-        let args = ["pack-objects", "-q", "--revs", "--stdout", "--no-sparse", "--window=0", "--no-reuse-object"];
-        self.scratch.pipe_to_file(&args, &revisions)
+        Ok(revisions)
     }
 
-    fn build(workspace: &'a Workspace, dir: &'a Path, record: &Record, state: GuestState) -> anyhow::Result<Self> {
+    /// Returns an index of the commit that was copied, in which the same files are outside a sparse checkout.
+    fn into_base_index(self, record: &Record) -> anyhow::Result<Vec<IndexEntry>> {
+        let Some(base) = &record.base else { return Ok(Vec::new()) };
+        let current = self.scratch.read_index()?;
+        let skipped: BTreeSet<_> = current.iter().filter(|entry| entry.is_skipped).map(|entry| &entry.path).collect();
+
+        self.scratch.run(&["read-tree", base.as_str()])?;
+        let mut index = self.scratch.read_index()?;
+        for entry in &mut index {
+            entry.is_skipped = skipped.contains(&entry.path);
+        }
+        Ok(index)
+    }
+
+    fn build(source: &Source<'_>, state: GuestState) -> anyhow::Result<Self> {
+        let Source { workspace, record, dir, destination } = source;
         let GuestState { objects, head, tips, index, mut omitted } = state;
-        let scratch = JailedGit::new(workspace, dir, Some(create_scratch(workspace, record, objects)?))?;
-        load_index(&scratch, &index)?;
+
+        let scratch_dir = ScratchDir::create(workspace)?;
+        let budget = Budget::measure(&scratch_dir, destination);
+        let scratch = create_scratch(scratch_dir.path(), source, objects)?;
+        let Staged { tree, nested, oversized } = staging::stage(&scratch, dir, &index, budget.for_files())?;
 
         let hidden = repositories_in_tracked_dirs(dir, &index);
         omitted.extend(hidden.iter().map(|path| format!("the history in {}", quote(path))));
-
-        let mut nested = scratch.untracked()?;
-        nested.retain(|path| git::is_repository(path));
-        let submodules = index.into_iter().filter(IndexEntry::is_submodule).map(|entry| entry.path);
-        nested.extend(submodules.filter(|path| has_files(&dir.join(path))));
         omitted.extend(nested.iter().map(|path| format!("the nested repository {}", quote(path))));
+        omitted.extend(describe_oversized(&oversized));
 
-        let tree = write_tree(&scratch, &nested)?;
-        let mut snapshot = Self { scratch, head, tree, tips, omitted };
+        let mut snapshot = Self { scratch, scratch_dir, budget, head, tree, tips, omitted };
 
         let new = snapshot.commits_beyond(record.base.iter().chain(&snapshot.head))?;
         snapshot.tips.retain(|tip| new.contains(&tip.commit));
@@ -134,7 +192,7 @@ impl<'a> Snapshot<'a> {
 }
 
 impl GuestState {
-    fn read(guest: &JailedGit<'_>, dir: &Path, fifos: &[PathBuf]) -> anyhow::Result<Self> {
+    fn read(guest: &JailedGit, dir: &Path, fifos: &[PathBuf]) -> anyhow::Result<Self> {
         ensure!(fifos.is_empty(), "it contains a FIFO");
         ensure!(guest.run(&["rev-parse", "--git-common-dir"])? == ".git", "it refers to another directory");
 
@@ -157,7 +215,7 @@ impl GuestState {
     }
 }
 
-fn list_tips(guest: &JailedGit<'_>) -> anyhow::Result<Vec<Tip>> {
+fn list_tips(guest: &JailedGit) -> anyhow::Result<Vec<Tip>> {
     let mut tips = Vec::new();
     for line in guest.run(&["for-each-ref", "--format=%(refname) %(*objectname) %(objectname)"])?.lines() {
         // Only an annotated tag has all three fields.
@@ -178,10 +236,9 @@ fn list_tips(guest: &JailedGit<'_>) -> anyhow::Result<Vec<Tip>> {
 }
 
 /// Creates an empty repository that can read `objects`. See gitrepository-layout(5).
-fn create_scratch(workspace: &Workspace, record: &Record, objects: Option<PathBuf>) -> anyhow::Result<PathBuf> {
-    let dir = workspace.dir().join("scratch");
-    trash::remove_tree(&dir)?;
-    for name in ["", "info", "refs", "objects", "objects/info"] {
+fn create_scratch(dir: &Path, source: &Source<'_>, objects: Option<PathBuf>) -> anyhow::Result<JailedGit> {
+    let record = source.record;
+    for name in ["info", "refs", "objects", "objects/info"] {
         fs::create_dir(dir.join(name))?;
     }
 
@@ -191,50 +248,34 @@ fn create_scratch(workspace: &Workspace, record: &Record, objects: Option<PathBu
     fs::write(dir.join("HEAD"), "ref: refs/heads/unused\n")?;
     fs::write(dir.join("shallow"), git::lines(&record.shallow))?;
     fs::write(dir.join("objects/info/alternates"), git::lines(objects.iter().map(|path| path.display())))?;
-    Ok(dir)
+
+    let mut git = JailedGit::new()?.in_repository(source.dir, dir);
+    git.jail.write(dir);
+    git.timeout = TIMEOUT;
+    git.watched = Some(dir.to_owned());
+    Ok(git)
 }
 
-fn load_index(scratch: &JailedGit<'_>, index: &[IndexEntry]) -> anyhow::Result<()> {
-    scratch.write_index(index)?;
+fn describe_oversized(paths: &[PathBuf]) -> Vec<String> {
+    let (named, others) = paths.split_at(paths.len().min(MAX_NAMED_FILES));
+    let mut parts: Vec<_> =
+        named.iter().map(|path| format!("{}, which does not fit on the disk", quote(path))).collect();
 
-    let mut skipped: Vec<&Path> = index.iter().filter(|entry| entry.is_skipped).map(|entry| &*entry.path).collect();
-    if !skipped.is_empty() {
-        let missing = BTreeSet::from_iter(git::split_paths(&scratch.pipe(&["ls-files", "-z", "--deleted"], b"")?));
-        skipped.retain(|path| missing.contains(*path));
-        scratch.skip(&skipped)?;
+    let top_entries: BTreeSet<_> = others.iter().filter_map(|path| path.iter().next()).collect();
+    if !top_entries.is_empty() {
+        let names: Vec<_> = top_entries.iter().take(MAX_NAMED_FILES).map(|name| quote(name.as_ref())).collect();
+        parts.push(format!("{} more files that do not fit, including those at {}", others.len(), names.join(", ")));
     }
-
-    // Git would otherwise store unchanged files again, because it cannot update the times of borrowed objects.
-    scratch.run(&["update-index", "-q", "--unmerged", "--ignore-submodules", "--refresh"]).map(drop)
-}
-
-fn write_tree(scratch: &JailedGit<'_>, excluded: &[PathBuf]) -> anyhow::Result<ObjectId> {
-    let mut pathspecs = Vec::new();
-    for path in excluded {
-        let mut pathspec = OsString::from(":(exclude,literal)");
-        pathspec.push(path.components().as_path());
-        pathspecs.push(pathspec);
-    }
-
-    scratch.pipe(&["add", "--all", "--pathspec-from-file=-", "--pathspec-file-nul"], &git::join_paths(pathspecs))?;
-    ObjectId::parse(&scratch.run(&["write-tree", "--missing-ok"])?)
+    parts
 }
 
 /// Finds the repositories that Git does not list, because their directories have tracked files.
 fn repositories_in_tracked_dirs(root: &Path, index: &[IndexEntry]) -> Vec<PathBuf> {
-    let mut dirs: BTreeSet<&Path> = index.iter().flat_map(|entry| entry.path.ancestors().skip(1)).collect();
+    let mut dirs = staging::tracked_dirs(index);
     dirs.remove(Path::new(""));
 
     let is_real = |path: &Path| path.exists() && path.canonicalize().is_ok_and(|real| real == path);
     dirs.iter().map(|dir| dir.join(".git")).filter(|path| is_real(&root.join(path))).collect()
-}
-
-/// Returns whether a directory may have entries. This follows the guest's symlinks, but tells the guest nothing.
-fn has_files(dir: &Path) -> bool {
-    match fs::read_dir(dir) {
-        Ok(mut entries) => entries.next().is_some(),
-        Err(error) => !matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory),
-    }
 }
 
 fn quote(path: &Path) -> String {

@@ -5,7 +5,7 @@
 //! | `tree/` | The guest's working tree and its `.git`. It appears once the copy is complete |
 //! | `record.json` | The [`Record`] |
 //! | `start.pack` | The user's uncommitted changes at the time of the copy |
-//! | `scratch/` | The repository of a snapshot in progress |
+//! | `scratch/` | The repository of a snapshot in progress, unless the disk is low |
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

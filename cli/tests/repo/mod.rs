@@ -1,9 +1,14 @@
 //! `nova run --repo` and `nova fetch`.
 
+mod full_disk;
+mod origin;
+mod review;
+
 use nova_testkit::oci::{Layer, busybox};
+use nova_testkit::programs::package_dir;
 use nova_testkit::wait_until_within;
 
-use crate::common::{Host, TIMEOUT};
+use crate::common::{Host, TIMEOUT, mount, sh};
 
 const CONTAINER: &str = "run --isolation container";
 
@@ -19,6 +24,12 @@ fn set_up(host: &Host) -> String {
     busybox().layer(Layer::new().program("git")).config("User", "nobody").write(&host.dir().join("image"))
 }
 
+/// Makes nova use conda-forge's Git. Scripts keep the distribution's.
+fn install_newest_git() {
+    sh("mkdir /mnt/git; ln -s /mnt/git/bin/git /mnt/tools/git");
+    mount(&["--bind"], &package_dir("newest-git"), "/mnt/git");
+}
+
 fn exec(host: &Host, script: &str) -> String {
     host.nova(&format!("exec fix -- sh -exc {}", shlex::try_quote(script).unwrap()))
 }
@@ -27,7 +38,19 @@ fn exec(host: &Host, script: &str) -> String {
 #[ignore = "nova: needs root and the tools of nova"]
 fn copies_and_fetches_work() {
     let Some(host) = Host::enter(&copies_and_fetches_work).map(Host::rootless) else { return };
-    let image = set_up(&host);
+    check_round_trip(&host);
+}
+
+#[test]
+#[ignore = "variants: needs root and the tools of nova"]
+fn newest_git_fetches_work() {
+    let Some(host) = Host::enter(&newest_git_fetches_work).map(Host::rootless) else { return };
+    install_newest_git();
+    check_round_trip(&host);
+}
+
+fn check_round_trip(host: &Host) {
+    let image = set_up(host);
     host.script(
         "cd app; echo SECRET > b; git stash; echo SECRET > .env; echo SECRET > .git/hooks/pre-push
          git remote add origin https://SECRET@example.com/app
@@ -41,12 +64,12 @@ fn copies_and_fetches_work() {
     assert!(host.error(&with_secret).contains("would copy the secret"));
 
     host.nova(&format!("{CONTAINER} -d --name fix --repo app {image} sleep 1d"));
-    assert_eq!(exec(&host, "git status -sb"), status);
-    assert_eq!(exec(&host, "pwd; git describe --abbrev=0; readlink link"), "/work\nv1\n/etc/passwd\n");
-    assert!(!exec(&host, "git cat-file --batch-all-objects --batch; cat $(find . -type f)").contains("SECRET"));
-    assert_eq!(exec(&host, "find . -type f -links +1"), "");
+    assert_eq!(exec(host, "git status -sb"), status);
+    assert_eq!(exec(host, "pwd; git describe --abbrev=0; readlink link"), "/work\nv1\n/etc/passwd\n");
+    assert!(!exec(host, "git cat-file --batch-all-objects --batch; cat $(find . -type f)").contains("SECRET"));
+    assert_eq!(exec(host, "find . -type f -links +1"), "");
 
-    exec(&host, "umask 077; git add .; git commit -m third; echo dirty > c; echo ignored > .env");
+    exec(host, "umask 077; git add .; git commit -m third; echo dirty > c; echo ignored > .env");
     assert!(host.error("rm -f fix").contains("fix has unfetched work"));
     let fetched = host.json("fetch --json fix");
     assert_eq!(host.json("fetch --json fix"), fetched);
@@ -55,8 +78,8 @@ fn copies_and_fetches_work() {
     assert_eq!(host.script(fingerprint), before);
 
     // Neither changes the guest's `HEAD` or its files.
-    exec(&host, "for i in 1 0; do echo $i > src/a; git stash; done");
-    exec(&host, "git checkout -b side/x; git commit --allow-empty -m side; git checkout topic");
+    exec(host, "for i in 1 0; do echo $i > src/a; git stash; done");
+    exec(host, "git checkout -b side/x; git commit --allow-empty -m side; git checkout topic");
     host.nova("kill fix");
     assert!(host.error("rm fix").contains("fix has unfetched work"));
     host.nova("fetch fix");
@@ -131,48 +154,26 @@ fn contains_hostile_repository() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
-fn distrusts_shared_repository() {
-    let Some(host) = Host::enter(&distrusts_shared_repository).map(Host::rootless) else { return };
-    let image = set_up(&host);
-    host.nova(&format!("{CONTAINER} --rm -v ./app:/src {image} true"));
-    host.script(
-        r"git clone app private; cd app; hook=$PWD/.git/hooks/reference-transaction
-          printf '#!/bin/sh\ntouch /mnt/user/ran' > $hook; chmod +x $hook; echo 'b filter=x' > .gitattributes
-          for key in core.fsmonitor filter.x.clean filter.x.smudge gpg.program; do git config $key $hook; done
-          git config commit.gpgSign true; git config core.worktree /mnt/user/work/private
-          echo SECRET > ../private/src/a; rm -r src; ln -s ../private/src src",
-    );
-
-    let run = format!("{CONTAINER} --name fix --repo app {image} test ! -e src/a");
-    host.script(&format!("nova {run}; nova fetch fix; nova rm fix; test ! -e /mnt/user/ran"));
-
-    for attack in [
-        "echo $PWD/private/.git/objects > app/.git/objects/info/alternates",
-        "rm -rf app/.git/objects; ln -s $PWD/private/.git/objects app/.git",
-        "rm app/.git/objects; echo $PWD/private/.git > app/.git/commondir",
-        "rm -rf app/.git; echo gitdir: $PWD/private/.git > app/.git",
-        // A lossy conversion of this name leads to the empty decoy.
-        r"cd app; dir=$(printf 'g\377'); mkdir $(printf 'g\357\277\275'); cp -r ../private/.git $dir
-          echo gitdir: $dir > .git; ln -s /mnt/user/.bashrc $dir/logs/refs/link",
-    ] {
-        host.script(attack);
-        assert!(host.error(&run).contains("may have planted"), "{attack}");
-    }
-
-    host.nova(&format!("{CONTAINER} --name job {image} sh -c 'echo gitdir: ../private/.git > /tmp/.git'"));
-    host.nova("cp job:/tmp results");
-    assert!(host.error(&format!("{CONTAINER} --repo results {image} true")).contains("may have planted"));
+#[ignore = "variants: needs root and the tools of nova"]
+fn copies_unusual_repositories() {
+    let Some(host) = Host::enter(&copies_unusual_repositories).map(Host::rootless) else { return };
+    check_unusual_repositories(&host);
 }
 
 #[test]
 #[ignore = "variants: needs root and the tools of nova"]
-fn copies_unusual_repositories() {
-    let Some(host) = Host::enter(&copies_unusual_repositories).map(Host::rootless) else { return };
-    let image = set_up(&host);
+fn newest_git_copies_unusual_repositories() {
+    let Some(host) = Host::enter(&newest_git_copies_unusual_repositories).map(Host::rootless) else { return };
+    install_newest_git();
+    check_unusual_repositories(&host);
+}
+
+fn check_unusual_repositories(host: &Host) {
+    let image = set_up(host);
     host.script(
         r"git -C app config uploadpack.allowFilter true
           git -C app worktree add --detach ../linked
+          git clone --bare app bare; git -C bare worktree add inner
           git clone --depth 1 file://$PWD/app shallow
           git clone --filter=blob:none --sparse file://$PWD/app partial
           git init unborn
@@ -184,14 +185,15 @@ fn copies_unusual_repositories() {
           echo 'b filter=lfs' > .gitattributes; git add .; git commit -m more; echo smudged > b",
     );
 
-    for name in ["linked", "shallow", "partial", "unborn", "sha256", "old", "modules"] {
+    for path in ["linked", "bare/inner", "shallow", "partial", "unborn", "sha256", "old", "modules", "modules/sub"] {
+        let name = path.replace('/', "-");
         let script = "git status -s; touch x y; git add x; git commit -qm x; git rev-list --quiet HEAD";
-        let run = host.try_nova(&format!("{CONTAINER} --name {name} --repo {name} {image} sh -ec '{script}'"));
+        let run = host.try_nova(&format!("{CONTAINER} --name {name} --repo {path} {image} sh -ec '{script}'"));
         assert!(run.code == Some(0) && run.stdout.is_empty(), "{name}: {run:?}");
         assert_eq!(run.stderr.contains("submodules") && run.stderr.contains("LFS"), name == "modules");
 
         host.script(&format!("nova fetch {name}; nova rm {name}"));
-        assert_eq!(host.script(&format!("git -C {name} log -2 --format= --name-only nova/{name}")), "y\nx\n");
+        assert_eq!(host.script(&format!("git -C {path} log -2 --format= --name-only nova/{name}")), "y\nx\n");
     }
 
     host.script("mkdir app/other");
@@ -238,4 +240,20 @@ fn merges_successive_fetches() {
     assert!(fetched["notes"][0].as_str().unwrap().contains("your ignored files: \".env\""), "{fetched}");
     assert_eq!(fetched["omitted"][0], "the commits of an unreadable branch or tag");
     assert_eq!(fetched["omitted"][1], "the history in \"src/.git\"");
+}
+
+#[test]
+#[ignore = "nova: needs root and the tools of nova"]
+fn fetches_type_changes() {
+    let Some(host) = Host::enter(&fetches_type_changes) else { return };
+    let image = set_up(&host);
+    host.script("chown -R 1000:100 app; git config --global safe.directory '*'");
+
+    let script = "rm -r src b link; mkdir b link; touch src b/x link/y; ln -s b new";
+    host.nova(&format!("{CONTAINER} --name fix --repo app {image} sh -ec '{script}'"));
+    host.nova("fetch fix");
+    assert_eq!(host.script("git -C app ls-tree -r --name-only nova/fix"), ".gitignore\nb/x\nlink/y\nnew\nsrc\n");
+
+    // As under sudo, the repository is not root's.
+    assert_eq!(host.script("find app ! -uid 1000 -o ! -gid 100"), "");
 }
