@@ -1,6 +1,8 @@
 //! Parses and encodes the entries of an archive, without access to any file system.
 
 use std::cell::Cell;
+use std::collections::HashSet;
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Read, Write};
 use std::path::{Component, Path, PathBuf};
 
@@ -10,6 +12,8 @@ use tar::{Archive, Builder, EntryType, Header};
 const MAX_HEADER_BYTES: u64 = 1 << 20;
 /// Linux's `PATH_MAX`.
 const MAX_PATH_LEN: usize = 4096;
+/// Bounds the memory of [`Symlinks`].
+const MAX_SYMLINKS: usize = 4 << 20;
 
 /// A validated entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,6 +47,13 @@ pub enum EntryKind {
 pub struct Owner {
     pub uid: u32,
     pub gid: u32,
+}
+
+/// The symlinks that an archive has had so far, as keyed hashes of their paths.
+#[derive(Default)]
+struct Symlinks {
+    hasher: RandomState,
+    hashes: HashSet<u64>,
 }
 
 /// A reader that fails once it has used up a budget of bytes.
@@ -84,10 +95,15 @@ pub fn for_each_entry(
     Ok(())
 }
 
-/// Re-encodes an untrusted archive, without special files and setuid bits. Fails like [`for_each_entry`].
+/// Re-encodes an untrusted archive, without special files and setuid bits.
+///
+/// # Errors
+/// Fails like [`for_each_entry`], and on a path through an earlier symlink, which the receiver might follow.
 pub fn rewrite(archive: impl Read, name: &Path, output: impl Write) -> io::Result<()> {
     let mut builder = Builder::new(output);
+    let mut symlinks = Symlinks::default();
     for_each_entry(archive, name, |entry, contents| {
+        symlinks.check(entry)?;
         Entry { mode: entry.mode & 0o1777, ..entry.clone() }.append(&mut builder, contents)
     })?;
 
@@ -141,6 +157,29 @@ impl Entry {
             owner: Owner { uid: id_or_root(header.uid()), gid: id_or_root(header.gid()) },
             modified: header.mtime().unwrap_or(0),
         })
+    }
+}
+
+impl Symlinks {
+    /// Fails if the entry is at or below a known symlink. Records it if it is one.
+    fn check(&mut self, entry: &Entry) -> io::Result<()> {
+        let original = if let EntryKind::HardLink(path) = &entry.kind { Some(path) } else { None };
+        let original_dirs = original.into_iter().flat_map(|path| path.ancestors().skip(1));
+        if entry.path.ancestors().chain(original_dirs).any(|path| self.contains(path)) {
+            return Err(io::Error::other("the path leads through a symlink in the archive"));
+        }
+
+        if matches!(entry.kind, EntryKind::Symlink(_)) || original.is_some_and(|path| self.contains(path)) {
+            self.hashes.insert(self.hasher.hash_one(&entry.path));
+        }
+        if self.hashes.len() > MAX_SYMLINKS {
+            return Err(io::Error::other("the archive has too many symlinks"));
+        }
+        Ok(())
+    }
+
+    fn contains(&self, path: &Path) -> bool {
+        self.hashes.contains(&self.hasher.hash_one(path))
     }
 }
 

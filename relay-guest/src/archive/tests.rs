@@ -122,3 +122,15 @@ fn bounds_header_size() {
     let archive = Layer::new().xattr("user.a", &vec![b'a'; 2 << 20]).file("out/file", 0o644, "");
     assert!(Fixture::new().extract(archive).unwrap_err().to_string().contains("too large"));
 }
+
+#[test]
+fn rewrite_rejects_path_through_symlink() {
+    let with_link = || Layer::new().symlink("out/link", "/home");
+    let is_accepted = |archive: Layer| rewrite(&Vec::from(archive)[..], Path::new("out"), io::sink()).is_ok();
+
+    assert!(is_accepted(with_link().hard_link("out/copy", "out/link").file("out/linked", 0o644, "")));
+    assert!(!is_accepted(with_link().file("out/./link/a/b", 0o644, "")));
+    assert!(!is_accepted(with_link().file("out/link", 0o644, "")));
+    assert!(!is_accepted(with_link().hard_link("out/key", "out/link/key")));
+    assert!(!is_accepted(with_link().hard_link("out/copy", "out/link").file("out/copy/a", 0o644, "")));
+}
