@@ -131,8 +131,8 @@ enum Command {
     /// Docker clients can then pull and build images, run containers, execute commands and copy files in them, read
     /// their logs and events, and create networks and volumes.
     ///
-    /// These flags are the most that a container gets. Its request can narrow them, as with the label
-    /// nova.allow=GRANT;GRANT.
+    /// These flags are the most that a container gets. It gets all of the grants, or none if it has the empty
+    /// label nova.allow.
     Serve(Box<serve::ServeArgs>),
     /// Manage the local node
     #[command(subcommand)]

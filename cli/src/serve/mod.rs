@@ -74,7 +74,7 @@ pub(crate) struct ServeArgs {
     /// Without KVM, emulate microVMs, which is not a security boundary [env: NOVA_ALLOW_EMULATION=1]
     #[arg(long, help_heading = "Isolation")]
     allow_emulation: bool,
-    /// Permit builds, and user namespaces and FUSE in microVMs
+    /// Permit builds, and microVMs with the label nova.nested=true
     #[arg(long, help_heading = "Isolation")]
     nested: bool,
 }
@@ -130,7 +130,7 @@ impl ServeArgs {
             publish: parse_list("--publish", &self.publish)?,
             isolation: widest.workload.runtime(),
             allows_emulation: self.allow_emulation || emulation::is_allowed_by_env(),
-            is_nested: self.nested,
+            allows_nested: self.nested,
             limits: self.limits(),
             max_containers: self.max_containers,
             registries: parse_list("--registry", &self.registry)?,

@@ -30,8 +30,8 @@ assert_fails(400, create, volumes=[f"{work}/ro/new:/x:ro"])
 assert not os.path.exists("rwx") and not os.listdir("ro")
 assert_fails(400, client.volumes.create, "bind", driver_opts={"type": "none", "o": "bind", "device": "/"})
 
-assert_fails(403, create, labels={"nova.allow": "other.example.com"})
-assert_fails(403, create, labels={"nova.allow": "mine.local.nova"})
+assert_fails(400, create, labels={"nova.allow": "other.example.com"})
+assert_fails(400, create, labels={"nova.allow": "api.example.com"})
 assert_fails(403, create, labels={"nova.isolation": "microvm", "nova.nested": "true"})
 assert_fails(403, create, ports={80: ("11.0.0.1", 8080)})
 assert_fails(400, create, privileged=True)
@@ -51,7 +51,6 @@ client.images.pull("127.0.0.1:5000/public/tool:1")
 
 box = create(
     name="box",
-    labels={"nova.allow": "GET https://api.example.com/v1/**"},
     environment=["NOVA_HOME", "API_KEY"],
     volumes=["data:/data", f"{work}/rw:/rw", "/mnt/user/.local:/local:ro"],
     ports={80: None},
@@ -63,11 +62,11 @@ assert_fails(501, box.pause)
 
 script = """
     curl -s -H "authorization: $API_KEY" https://api.example.com/v1/x
-    curl -s -o /dev/null -w '%{http_code}\n' https://api.example.com/v2/x
+    curl -sf https://other.example.com/ || echo denied
     echo $API_KEY $NOVA_HOME $(ls /data) $(find /local -name '*.sock' 2> /dev/null)
 """
 output = box.exec_run(["sh", "-c", script], environment=["NOVA_HOME"]).output
-assert output == b"ok\n403\nnova_credential_api-key\n", output
+assert output == b"ok\ndenied\nnova_credential_api-key\n", output
 
 # A symlink replaces a mount's source between the check and the start.
 victim = create(volumes=[f"{work}/rw/sub:/x"])
@@ -76,8 +75,8 @@ assert_fails(500, victim.start)
 
 client.networks.create("inner", internal=True)
 assert_fails(400, create, network="inner", links={"box": "box"})
-for network in ["none", "inner"]:
+for options in [{"labels": {"nova.allow": ""}}, {"network": "none"}, {"network": "inner"}]:
     script = "curl -sf http://api.example.com/ || echo denied $API_KEY"
-    assert client.containers.run("app", ["sh", "-c", script], network=network) == b"denied\n"
+    assert client.containers.run("app", ["sh", "-c", script], **options) == b"denied\n"
 
 assert_fails(403, create)

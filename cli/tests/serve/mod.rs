@@ -117,7 +117,7 @@ fn requests_stay_within_ceiling() {
     host.nova("run --isolation container --name mine -v data:/data app touch /data/mine");
 
     let flags = "--isolation container --secret API_KEY@api.example.com --share rw --share ro:ro \
-                 --share /mnt/user/.local:ro --registry 127.0.0.1:5000/public --max-containers 4";
+                 --share /mnt/user/.local:ro --registry 127.0.0.1:5000/public --max-containers 5";
     Server::start(&host, flags).python(include_str!("ceiling.py"));
 
     assert_eq!(host.requests()[0]["headers"]["authorization"], API_KEY);
@@ -196,4 +196,17 @@ fn serves_builds_in_microvm() {
 
     Server::start(&host, "--isolation container --nested").shell(include_str!("build.sh"));
     assert_calls_were_decided(&host);
+}
+
+#[test]
+#[ignore = "nova: needs root, QEMU and docker-py"]
+fn nesting_needs_label() {
+    let Some(host) = Host::enter(&nesting_needs_label).map(Host::rootless) else { return };
+    install(&host, "docker-py", &busybox());
+    let server = Server::start(&host, "--nested");
+
+    for (labels, expected) in [("{}", "0\n"), ("{'nova.nested': 'true'}", "1\n")] {
+        server.python(&format!("import docker; docker.from_env().containers.create('app', 'true', labels={labels})"));
+        assert_eq!(host.script(r#"grep -rl '"nested": *true' $NOVA_HOME/workloads | wc -l"#), expected);
+    }
 }

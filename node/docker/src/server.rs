@@ -11,7 +11,6 @@ use nova_daemon::unix::UnixStream;
 use nova_images::store::{Image, normalize};
 use nova_local::client::{Client, Connection, StartPolicy};
 use nova_local::home::Home;
-use nova_local::network::NetworkSettings;
 use nova_local::volume;
 use nova_proto::local::{ErrorCode, Event, EventKind, Inspect, List, Watch, WorkloadInfo};
 use tokio::sync::oneshot;
@@ -89,11 +88,10 @@ impl Server {
 
     /// Fails if an earlier run with other flags has left a container through which requests could exceed the ceiling.
     pub(crate) fn check_existing(&self) -> anyhow::Result<()> {
-        let is_any_host_open = self.is_any_host_open()?;
         let mut names = Vec::new();
         let mut cause = None;
         for WorkloadInfo { workload, .. } in self.workloads()? {
-            if let Err(error) = self.ceiling.check(&workload, is_any_host_open) {
+            if let Err(error) = self.ceiling.check(&workload) {
                 names.push(workload.name);
                 cause = Some(error);
             }
@@ -106,12 +104,6 @@ impl Server {
              `nova rm -f {}`",
             names.join(" ")
         )
-    }
-
-    /// Returns whether `'*'` has any effect, which behind a proxy it does only on request.
-    pub(crate) fn is_any_host_open(&self) -> Result<bool> {
-        let settings = NetworkSettings::load(&self.home)?;
-        Ok(settings.proxy.is_none() || settings.trusts_proxy)
     }
 
     /// Returns all containers, oldest first.

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use nova_local::rules::flag;
 use nova_local::secret::{configure_git, placeholder};
 use nova_proto::local::{Destination, Grant, Scope, Secret, Workload};
 use zeroize::Zeroizing;
 
-use super::grants;
 use crate::error::{ApiError, Result};
 
 /// Grants, and the secrets for their hosts.
@@ -43,47 +43,25 @@ impl Access {
         values
     }
 
-    /// Returns the access with only these grants, which the caller must check.
-    ///
-    /// A secret stays for as long as a grant names its host, because it also keeps the app's own credentials from it.
-    pub(crate) fn with_grants(&self, grants: Vec<Grant>) -> Self {
-        let mut access = Self { grants, secrets: Vec::new(), ..self.clone() };
-        for mut secret in self.secrets.iter().cloned() {
-            secret.hosts.retain(|host| access.grants.iter().any(|grant| grant.to.is_host(host)));
-            if !secret.hosts.is_empty() {
-                access.secrets.push(secret);
+    /// Returns the access of a workload that has declined it.
+    pub(crate) fn none(&self) -> Self {
+        Self { ignored_hosts: self.ignored_hosts.clone(), ..Self::default() }
+    }
+
+    /// Fails if `workload` has a grant or a secret that is not listed here, as after a restart with other flags.
+    pub(super) fn check(&self, workload: &Workload) -> Result<()> {
+        for grant in &workload.grants {
+            let is_link = matches!(&grant.to, Destination::Workload(to) if to.scope == Scope::Own);
+            if !is_link && !self.grants.contains(grant) {
+                return Err(ApiError::forbidden(format!("the grant {grant} needs `nova serve {}`", flag(grant))));
             }
         }
 
-        access
-    }
-
-    /// Fails unless every call that `requested` allows is also allowed by this access.
-    pub(crate) fn check_grants(&self, requested: &[Grant], is_any_host_open: bool) -> Result<()> {
-        grants::check(requested, &self.grants, is_any_host_open).map_err(ApiError::forbidden)?;
-
-        // A wildcard carries no secret, so it does not cover a grant that would.
-        let with_secret = self.to_secret_hosts(requested);
-        grants::check(&with_secret, &self.to_secret_hosts(&self.grants), false).map_err(ApiError::forbidden)
-    }
-
-    pub(super) fn check(&self, workload: &Workload, is_any_host_open: bool) -> Result<()> {
-        let mut external = workload.grants.clone();
-        external.retain(|grant| !matches!(&grant.to, Destination::Workload(to) if to.scope == Scope::Own));
-        self.check_grants(&external, is_any_host_open)?;
-
-        let expected = self.with_grants(external).secrets;
-        if !expected.iter().map(definition).eq(workload.secrets.iter().map(definition)) {
+        let listed: Vec<_> = self.secrets.iter().map(definition).collect();
+        if !workload.secrets.iter().all(|secret| listed.contains(&definition(secret))) {
             return Err(ApiError::forbidden("the container's secrets are not those of `nova serve --secret`"));
         }
         Ok(())
-    }
-
-    /// Returns the grants that name the host of a secret.
-    fn to_secret_hosts(&self, grants: &[Grant]) -> Vec<Grant> {
-        let mut named = grants.to_vec();
-        named.retain(|grant| self.secrets.iter().any(|secret| secret.is_for(&grant.to)));
-        named
     }
 }
 

@@ -1,7 +1,6 @@
 //! The most that the requests to a server can get.
 
 mod access;
-mod grants;
 mod limits;
 mod ports;
 mod registries;
@@ -24,7 +23,7 @@ use crate::error::{ApiError, Result};
 /// The flags of `nova serve`.
 #[derive(Default)]
 pub struct Ceiling {
-    /// The grants and secrets of a container that does not narrow them.
+    /// The grants and secrets of a container that does not decline them.
     pub access: Access,
     /// The host paths that containers may mount, in whole or in part.
     pub shares: Vec<Share>,
@@ -34,8 +33,8 @@ pub struct Ceiling {
     pub isolation: Runtime,
     /// Whether microVMs may be emulated.
     pub allows_emulation: bool,
-    /// Whether microVMs get user namespaces, which builds need.
-    pub is_nested: bool,
+    /// Whether microVMs may ask for user namespaces, as builds do.
+    pub allows_nested: bool,
     /// The limits of each container and build.
     pub limits: Limits,
     /// The number of containers that may exist at once, running or not.
@@ -57,10 +56,10 @@ pub struct Share {
 }
 
 impl Ceiling {
-    /// Fails if `workload` has more than this ceiling allows. `is_any_host_open` is whether `'*'` has any effect.
-    pub(crate) fn check(&self, workload: &Workload, is_any_host_open: bool) -> Result<()> {
+    /// Fails if `workload` has more than this ceiling allows.
+    pub(crate) fn check(&self, workload: &Workload) -> Result<()> {
         self.check_isolation(workload)?;
-        self.access.check(workload, is_any_host_open)?;
+        self.access.check(workload)?;
         self.limits.check(&workload.guest, self.isolation)?;
 
         for mount in &workload.guest.mounts {
@@ -85,7 +84,7 @@ impl Ceiling {
     fn check_isolation(&self, workload: &Workload) -> Result<()> {
         let flag = if workload.runtime() == Runtime::Container && self.isolation != Runtime::Container {
             "--isolation container"
-        } else if workload.guest.options.nested && !self.is_nested {
+        } else if workload.guest.options.nested && !self.allows_nested {
             "--nested"
         } else if workload.guest.allow_emulation && !self.allows_emulation {
             "--allow-emulation"

@@ -22,7 +22,7 @@ use crate::ceiling::{Access, Limits};
 use crate::error::{ApiError, FieldContext, Result};
 use crate::http::Request;
 use crate::server::Server;
-use crate::spec::{self, Narrowing};
+use crate::spec::{self, NovaLabels};
 use crate::state::{lock, parse_reference};
 
 /// Parameters that would restrict the build or change its result.
@@ -85,7 +85,7 @@ fn save_context(server: &Server, request: &mut Request) -> io::Result<File> {
 }
 
 fn check_supported(server: &Server, request: &Request) -> Result<()> {
-    if !server.ceiling.is_nested {
+    if !server.ceiling.allows_nested {
         return Err(ApiError::forbidden("builds need `nova serve --nested`"));
     }
     if request.param("version") == Some("2") {
@@ -107,20 +107,17 @@ fn is_set(request: &Request, name: &'static str) -> bool {
 
 fn access(server: &Server, request: &Request, labels: &Labels) -> Result<Access> {
     let ceiling = &server.ceiling.access;
-    let narrowing = Narrowing::parse(labels)?;
-    if narrowing.is_nested == Some(false) {
+    let nova_labels = NovaLabels::parse(labels)?;
+    if nova_labels.is_nested == Some(false) {
         return Err(ApiError::field("nova.nested", "a builder is always nested: remove the label"));
     }
 
-    let grants = match request.param("networkmode") {
-        None | Some("default" | networks::BRIDGE) => narrowing.grants.unwrap_or_else(|| ceiling.grants.clone()),
-        Some(networks::NONE) => Vec::new(),
-        Some("host") => return Err(ApiError::field("networkmode", Refusal::HostNetwork)),
-        Some(_) => return Err(ApiError::field("networkmode", "a build cannot join a network: use default or none")),
-    };
-
-    ceiling.check_grants(&grants, server.is_any_host_open()?)?;
-    Ok(ceiling.with_grants(grants))
+    match request.param("networkmode") {
+        None | Some("default" | networks::BRIDGE) if !nova_labels.declines_access => Ok(ceiling.clone()),
+        None | Some("default" | networks::BRIDGE | networks::NONE) => Ok(ceiling.none()),
+        Some("host") => Err(ApiError::field("networkmode", Refusal::HostNetwork)),
+        Some(_) => Err(ApiError::field("networkmode", "a build cannot join a network: use default or none")),
+    }
 }
 
 fn parse_tag(name: &str) -> Result<String> {

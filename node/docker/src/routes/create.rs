@@ -43,7 +43,7 @@ pub(super) fn create(server: Arc<Server>, mut request: Request) -> Result<Respon
     let name = name.unwrap_or_else(|| spec.workload.name.clone());
 
     let networks = join_networks(&server, &mut spec, &name)?;
-    let secret_values = apply_ceiling(&server, &mut spec)?;
+    let secret_values = apply_ceiling(&server, &mut spec);
     add_links(&server, &mut spec, &networks)?;
     resolve_mounts(&server, &mut spec)?;
 
@@ -107,27 +107,26 @@ fn join_networks(
 }
 
 /// Gives the workload the parts of the ceiling that the request has not narrowed. Returns the values of its secrets.
-fn apply_ceiling(server: &Server, spec: &mut ContainerRequest) -> Result<BTreeMap<String, String>> {
+fn apply_ceiling(server: &Server, spec: &mut ContainerRequest) -> BTreeMap<String, String> {
     let ceiling = &server.ceiling;
-    let ContainerRequest { workload, narrowing, warnings, .. } = spec;
+    let ContainerRequest { workload, nova_labels, warnings, .. } = spec;
 
-    let isolation = narrowing.isolation.unwrap_or(ceiling.isolation);
+    let isolation = nova_labels.isolation.unwrap_or(ceiling.isolation);
     let is_microvm = isolation == Runtime::Microvm;
     let guest = &mut workload.guest;
     guest.runtime = Some(isolation);
     guest.allow_emulation = is_microvm && ceiling.allows_emulation;
-    guest.options.nested = narrowing.is_nested.unwrap_or(is_microvm && ceiling.is_nested);
+    guest.options.nested = nova_labels.is_nested.unwrap_or(false);
     ceiling.limits.clamp(Limits::from_guest(guest), ceiling.isolation, warnings).apply(guest);
     ceiling.limits.clamp_stop_timeout(&mut guest.options, warnings);
 
     // Its log is deleted when it exits, so its clients must be connected before it runs.
     guest.attach = workload.auto_remove;
 
-    let grants = narrowing.grants.take().unwrap_or_else(|| ceiling.access.grants.clone());
-    let grants = if workload.is_offline || workload.is_internal() { Vec::new() } else { grants };
-
-    ceiling.access.check_grants(&grants, server.is_any_host_open()?)?;
-    Ok(ceiling.access.with_grants(grants).apply(workload))
+    if nova_labels.declines_access || workload.is_offline || workload.is_internal() {
+        return ceiling.access.none().apply(workload);
+    }
+    ceiling.access.apply(workload)
 }
 
 /// Lets the workload call the containers in `Links`, which have the form `NAME[:ALIAS]`.
@@ -260,7 +259,7 @@ fn save(
     workload: Workload,
     secret_values: BTreeMap<String, String>,
 ) -> Result<Vec<String>> {
-    server.ceiling.check(&workload, server.is_any_host_open()?)?;
+    server.ceiling.check(&workload)?;
     volumes::check_disks(server, &workload, &[])?;
     server.backend.check(&workload).map_err(ApiError::invalid)?;
 

@@ -20,7 +20,7 @@ use nova_proto::spec::{GuestSpec, HealthcheckSpec};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-pub(crate) use self::labels::Narrowing;
+pub(crate) use self::labels::NovaLabels;
 pub(crate) use self::mounts::check_volume_driver;
 use crate::error::{ApiError, FieldContext, Result};
 
@@ -36,7 +36,7 @@ pub struct ContainerRequest {
     pub warnings: Vec<String>,
     pub(crate) config: ContainerConfig,
     pub(crate) host: HostConfig,
-    pub(crate) narrowing: Narrowing,
+    pub(crate) nova_labels: NovaLabels,
     /// The networks to join, by name or ID.
     pub(crate) endpoints: BTreeMap<String, EndpointSettings>,
 }
@@ -72,8 +72,8 @@ impl ContainerRequest {
             compat::check(&workload).map_err(ApiError::invalid)?;
         }
 
-        let narrowing = Narrowing::parse(&workload.labels)?;
-        Ok(Self { workload, warnings, config, host, narrowing, endpoints })
+        let nova_labels = NovaLabels::parse(&workload.labels)?;
+        Ok(Self { workload, warnings, config, host, nova_labels, endpoints })
     }
 }
 
