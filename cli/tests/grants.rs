@@ -318,13 +318,14 @@ fn allows_all_suggestions() {
     assert!(!curl(&host, "https://other.example.com/"));
 
     fs::write(host.dir().join("grants"), suggested).unwrap();
-    assert_eq!(host.nova(&format!("{RUN} --rm --preset ./grants {image} curl -fs {urls}")), "ok\nok\n");
+    assert!(host.error(&format!("{RUN} --preset ./grants {image} true")).contains("move it to ~/.config/nova"));
+    assert!(host.error("allow app --preset ./grants").contains("move it to ~/.config/nova"));
     assert!(host.error(&format!("{RUN} -v .:/src --preset ./grants {image} true")).contains("writable share"));
 
-    for line in ["--secret HOME@a.test", "--preset openai", "host.docker.internal:2375", "10.0.0.1:22"] {
-        fs::write(host.dir().join("grants"), line).unwrap();
-        assert!(host.error(&format!("{RUN} --preset ./grants {image} true")).contains("move the file out"), "{line}");
-    }
+    // The remedy also works if the home directory is a checkout.
+    host.script("mkdir -p ~/.git ~/.config/nova; mv grants ~/.config/nova");
+    let run = format!("{RUN} --rm --preset /mnt/user/.config/nova/grants {image} curl -fs {urls}");
+    assert_eq!(host.nova(&run), "ok\nok\n");
 }
 
 #[test]

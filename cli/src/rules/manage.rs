@@ -88,7 +88,6 @@ pub(crate) fn allow(home: &Home, name: &str, texts: &[String], presets: &[String
 
     for name in presets {
         let preset = Preset::load(name, &workload, &shared)?;
-        preset.check_secret_hosts(&workload)?;
 
         let remedy = "pass it to `nova run`, or allow only its grants";
         ensure!(

@@ -9,7 +9,6 @@ pub(crate) mod manage;
 mod preset;
 pub(crate) mod yaml;
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use anyhow::{Context, anyhow, bail, ensure};
@@ -115,11 +114,6 @@ impl RuleArgs {
         let mut presets = Vec::new();
         for name in &self.preset {
             let preset = Preset::load(name, workload, shared)?;
-            if preset.is_from_checkout {
-                let hosts: BTreeSet<_> = preset.grants.iter().map(|grant| grant.to.to_string()).collect();
-                output::note(&format!("nova: {name} allows calls to {}", grant::join(hosts, ", ")));
-            }
-
             workload.grants.extend_from_slice(&preset.grants);
             workload.ignored_hosts.extend(preset.ignored_hosts.iter().cloned());
             presets.push(preset);
@@ -135,9 +129,6 @@ impl RuleArgs {
         for preset in &presets {
             let added = add_preset_secrets(workload, preset, shared);
             values.extend(added.with_context(|| format!("cannot use the preset {}", preset.name))?);
-        }
-        for preset in &presets {
-            preset.check_secret_hosts(workload)?;
         }
 
         nova_local::secret::configure_git(workload);

@@ -7,7 +7,7 @@ use std::path::Path;
 use anyhow::{Context, bail, ensure};
 use nova_local::grant;
 use nova_local::shares::{SharedPaths, read_text};
-use nova_proto::local::{Destination, Grant, Workload};
+use nova_proto::local::{Grant, Workload};
 
 use super::parse_ignored_host;
 
@@ -31,6 +31,8 @@ pub(super) const BUILT_IN: [(&str, &str); 16] = [
 ];
 /// A host with so many other uses that a call to it does not point to its preset.
 const GENERAL_HOST: &str = "storage.googleapis.com";
+/// The place for preset files, relative to the home directory.
+const USER_DIR: &str = ".config/nova";
 
 /// The contents of a preset.
 #[derive(Clone, Default)]
@@ -41,15 +43,13 @@ pub(crate) struct Preset {
     /// Values of `--secret`.
     pub(crate) secrets: Vec<String>,
     pub(crate) ignored_hosts: Vec<String>,
-    /// Whether the author of a repository may have written it.
-    pub(crate) is_from_checkout: bool,
 }
 
 impl Preset {
     /// Loads a built-in preset, or a file if `name` has a slash.
     ///
     /// # Errors
-    /// Also fails for a file that `workload` or an earlier one could have edited.
+    /// Also fails for a file that `workload`, an earlier one or the author of a checkout could have written.
     pub(crate) fn load(name: &str, workload: &Workload, shared: &SharedPaths) -> anyhow::Result<Self> {
         if name.contains('/') {
             return Self::read(name, workload, shared).with_context(|| format!("cannot use the preset {name}"));
@@ -87,22 +87,6 @@ impl Preset {
         self.secrets.iter().any(|flag| !crate::secret::is_replaced(flag, &workload.secrets))
     }
 
-    /// Refuses a file from a checkout that names the host of a secret, since its grant would carry that secret.
-    pub(super) fn check_secret_hosts(&self, workload: &Workload) -> anyhow::Result<()> {
-        for secret in &workload.secrets {
-            if self.is_from_checkout && self.grants.iter().any(|grant| secret.is_for(&grant.to)) {
-                bail!(
-                    "the preset {} is in a repository or the working directory, so it cannot grant a host of your \
-                     secret {}: pass that grant on the command line, or move the file out",
-                    self.name,
-                    secret.variable
-                );
-            }
-        }
-
-        Ok(())
-    }
-
     fn read(name: &str, workload: &Workload, shared: &SharedPaths) -> anyhow::Result<Self> {
         let real = shared.resolve(Path::new(name))?;
         let is_writable = shared.was_shared(&real) || workload.writable_shares().any(|share| real.starts_with(share));
@@ -112,27 +96,14 @@ impl Preset {
              and move it out"
         );
 
+        ensure!(
+            !shared.contains(&real) || is_in_user_dir(&real),
+            "it is in a repository, the working directory or a mount, so another author may have written it: review \
+             it, and move it to ~/{USER_DIR}"
+        );
+
         let text = read_text(shared.open_resolved(&real)?)?;
-        let preset = Self { is_from_checkout: shared.contains(&real), ..Self::parse(name, &text)? };
-        if preset.is_from_checkout {
-            preset.check_untrusted()?;
-        }
-        Ok(preset)
-    }
-
-    fn check_untrusted(&self) -> anyhow::Result<()> {
-        const SUBJECT: &str = "a file in a repository or the working directory";
-        const REMEDY: &str = "pass that on the command line, or move the file out";
-        ensure!(self.secrets.is_empty(), "{SUBJECT} cannot send your secrets, as --secret and model APIs do: {REMEDY}");
-
-        for grant in &self.grants {
-            let is_name = matches!(grant.to, Destination::Host(_)) && !grant.to.is_host_alias();
-            ensure!(
-                is_name && grant.addresses.is_empty(),
-                "{SUBJECT} can grant only public hosts, not {grant}: {REMEDY}"
-            );
-        }
-        Ok(())
+        Self::parse(name, &text)
     }
 
     fn parse(name: &str, text: &str) -> anyhow::Result<Self> {
@@ -176,4 +147,10 @@ impl Preset {
 
         Ok(())
     }
+}
+
+/// The home directory is a checkout too if it is the working directory, or a repository of dotfiles.
+fn is_in_user_dir(real: &Path) -> bool {
+    let Some(home) = std::env::home_dir() else { return false };
+    home.join(USER_DIR).canonicalize().is_ok_and(|dir| real.parent() == Some(&dir))
 }

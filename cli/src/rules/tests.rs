@@ -312,13 +312,6 @@ fn effective_limits_cause_no_warning() {
 }
 
 #[test]
-fn checkout_preset_cannot_extend_secret() {
-    let preset = Preset { is_from_checkout: true, ..Preset::built_in("pypi").unwrap() };
-    preset.check_secret_hosts(&configure(&["KEY@a.test"]).unwrap()).unwrap();
-    preset.check_secret_hosts(&configure(&["KEY@pypi.org"]).unwrap()).unwrap_err();
-}
-
-#[test]
 fn secret_reaches_only_its_hosts_over_tls() {
     let data =
         data(&["*.a.test", "b.a.test", "GET https://c.test/v1/**", "https://d.test", "KEY@b.a.test,c.test,d.test"]);
