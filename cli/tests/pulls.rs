@@ -176,7 +176,8 @@ fn renews_tokens_with_oauth() {
 
     let cache = Cache::new();
     let pull = registry.add("app", &image_with(""));
-    try_run(&mut with_logins(&cache, &pull, json!({&registry.host: {"identitytoken": "identity"}}))).unwrap();
+    let mut command = with_logins(&cache, &pull, json!({&registry.host: {"identitytoken": "identity"}}));
+    try_run(command.env("NOVA_PULL_HOSTS", "127.0.0.1")).unwrap();
 }
 
 #[test]

@@ -1,7 +1,8 @@
 //! The HTTP client of a pull.
 //!
-//! A registry chooses the URLs of its token service and of its redirects. Each must use HTTPS, and an address that is
-//! no more private than the registry's. A name is resolved once, so connections use the addresses that were checked.
+//! A registry chooses the URLs of its token service and of its redirects. Each must use HTTPS and a public address,
+//! or a private one if the registry is on another private host. A registry on this host gets no such trust, because
+//! workloads and other users can listen here. A name is resolved once, so connections use the checked addresses.
 
 use std::collections::HashMap;
 use std::error::Error;
@@ -36,7 +37,8 @@ pub(super) struct Transport {
     client: Client,
     resolver: Arc<PinningResolver>,
     registry: Url,
-    zone: AddressZone,
+    /// The most private zone that the registry may refer to.
+    max_zone: AddressZone,
     has_connected: AtomicBool,
 }
 
@@ -82,19 +84,18 @@ pub(super) struct CertificateError(String);
 
 impl Transport {
     pub(super) fn new(registry: &Url) -> anyhow::Result<Self> {
-        let resolver = Arc::new(PinningResolver::default());
+        Self::with_resolver(registry, Arc::default())
+    }
+
+    fn with_resolver(registry: &Url, resolver: Arc<PinningResolver>) -> anyhow::Result<Self> {
         let client = build_client(Arc::clone(&resolver))
             .context("failed to create an HTTP client; check HTTPS_PROXY and SSL_CERT_FILE")?;
 
         let zones = zones(registry, &resolver.lookup(bare_host(registry)))?;
-        let mut zone = zones.into_iter().min().unwrap_or(AddressZone::Public);
+        let is_private = zones.iter().all(|zone| matches!(zone, AddressZone::Private | AddressZone::LinkLocal));
+        let max_zone = if is_private && !zones.is_empty() { AddressZone::Private } else { AddressZone::Public };
 
-        // A proxy resolves the name again, and may get another result.
-        if !is_loopback(registry) && variable("HTTPS_PROXY").or_else(|| variable("ALL_PROXY")).is_some() {
-            zone = zone.min(AddressZone::Private);
-        }
-
-        Ok(Self { client, resolver, registry: registry.clone(), zone, has_connected: AtomicBool::new(false) })
+        Ok(Self { client, resolver, registry: registry.clone(), max_zone, has_connected: AtomicBool::new(false) })
     }
 
     /// Sends a request and follows redirects. Only the origin of `first` receives `authorization`.
@@ -160,23 +161,26 @@ impl Transport {
     fn check(&self, url: &Url) -> anyhow::Result<()> {
         let host = url.host_str().context("the registry refers to a URL without a host")?;
         let trusted = std::env::var(TRUSTED_HOSTS_VARIABLE).unwrap_or_default();
-        if url.origin() == self.registry.origin() || trusted.split(',').any(|name| name.trim() == host) {
+        if self.is_registry(url) || trusted.split(',').any(|name| name.trim() == host) {
             return Ok(());
         }
 
         let addresses = self.resolver.peek(bare_host(url));
         let remedy = format!("if that is expected, set {TRUSTED_HOSTS_VARIABLE}={host}");
         ensure!(
-            zones(url, &addresses)?.iter().all(|zone| *zone <= self.zone),
-            "the registry refers to {host}, whose address is more private than its own; {remedy}"
+            zones(url, &addresses)?.iter().all(|zone| *zone <= self.max_zone),
+            "the registry refers to {host}, whose address is not public; {remedy}"
         );
-        ensure!(
-            url.scheme() == "https" || is_loopback(&self.registry),
-            "the registry refers to {host} without HTTPS; {remedy}"
-        );
+        ensure!(url.scheme() == "https", "the registry refers to {host} without HTTPS; {remedy}");
 
         self.resolver.pin(bare_host(url), addresses);
         Ok(())
+    }
+
+    /// Returns whether the URL has the registry's origin. A loopback registry may use plain HTTP.
+    fn is_registry(&self, url: &Url) -> bool {
+        let is_same_server = url.host() == self.registry.host() && url.port() == self.registry.port();
+        url.origin() == self.registry.origin() || (is_same_server && is_loopback(url))
     }
 }
 
@@ -244,16 +248,19 @@ fn zones(url: &Url, addresses: &[IpAddr]) -> anyhow::Result<Vec<AddressZone>> {
     }
 
     let interfaces: Vec<_> = getifaddrs().context("failed to list the host's addresses")?.collect();
-    Ok(addresses.iter().map(|address| AddressZone::classify(*address, &interfaces)).collect())
+    let is_name = url.domain().is_some();
+    Ok(addresses.iter().map(|address| AddressZone::classify(*address, is_name, &interfaces)).collect())
 }
 
 impl AddressZone {
-    fn classify(address: IpAddr, interfaces: &[InterfaceAddress]) -> Self {
+    fn classify(address: IpAddr, is_from_name: bool, interfaces: &[InterfaceAddress]) -> Self {
         let address = address.to_canonical();
         match AddressGuard::default().check(address, DestinationKind::External) {
             _ if interfaces.iter().any(|interface| ip_of(interface.address) == Some(address)) => Self::Host,
             Err(ForbiddenReason::Loopback | ForbiddenReason::Unspecified) => Self::Host,
             Err(ForbiddenReason::LinkLocal | ForbiddenReason::Metadata) => Self::LinkLocal,
+            // Some VPN clients resolve every name into this range.
+            Err(ForbiddenReason::FakeIp) if is_from_name => Self::Public,
             Err(_) => Self::Private,
             Ok(()) if interfaces.iter().any(|interface| is_ipv6_neighbour(address, interface)) => Self::Private,
             Ok(()) => Self::Public,
@@ -299,7 +306,17 @@ impl PinningResolver {
 
 #[expect(clippy::disallowed_methods, reason = "a pull blocks, and checks the addresses")]
 fn resolve(host: &str) -> Vec<IpAddr> {
-    (host, 0).to_socket_addrs().into_iter().flatten().map(|address| address.ip()).collect()
+    let mut addresses: Vec<_> = (host, 0).to_socket_addrs().into_iter().flatten().map(|address| address.ip()).collect();
+
+    // The fake IPv6 addresses of such a VPN cannot be told from private ones.
+    if addresses.iter().any(is_fake_ip) {
+        addresses.retain(is_fake_ip);
+    }
+    addresses
+}
+
+fn is_fake_ip(address: &IpAddr) -> bool {
+    matches!(AddressGuard::default().check(*address, DestinationKind::External), Err(ForbiddenReason::FakeIp))
 }
 
 impl Resolve for PinningResolver {
@@ -321,9 +338,17 @@ mod tests {
     use super::*;
 
     fn allows(registry: &str, url: &str) -> bool {
-        let transport = Transport::new(&registry.parse().unwrap()).unwrap();
-        let addresses = ["11.0.0.3", "10.9.9.9"].map(|address| address.parse().unwrap());
-        transport.resolver.0.lock().unwrap().insert("mixed.test".to_owned(), addresses.into());
+        let resolver = PinningResolver::default();
+        for (name, addresses) in [
+            ("mixed.test", "11.0.0.3 10.9.9.9"),
+            ("local.test", "127.0.0.1 10.9.9.9"),
+            ("vpn.test", "198.19.7.7"),
+            ("auth.vpn.test", "198.19.7.8"),
+        ] {
+            resolver.pin(name, addresses.split(' ').map(|address| address.parse().unwrap()).collect());
+        }
+
+        let transport = Transport::with_resolver(&registry.parse().unwrap(), resolver.into()).unwrap();
         transport.check(&url.parse().unwrap()).is_ok()
     }
 
@@ -338,6 +363,23 @@ mod tests {
 
         assert!(allows("https://11.0.0.2", "https://11.0.0.3"));
         assert!(allows("https://10.9.9.8", "https://mixed.test"));
-        assert!(allows("https://localhost:5000", "http://127.0.0.1:5001"));
+    }
+
+    #[test]
+    fn loopback_registry_has_only_own_origin() {
+        for url in ["http://localhost:8200", "https://127.0.0.1:8200", "https://10.9.9.9", "http://11.0.0.3"] {
+            assert!(!allows("https://localhost:5000", url), "{url}");
+            assert!(!allows("https://local.test:5000", url), "{url}");
+        }
+
+        assert!(allows("https://localhost:5000", "http://localhost:5000/token"));
+        assert!(allows("https://localhost:5000", "https://11.0.0.3"));
+    }
+
+    #[test]
+    fn fake_ip_registry_is_public() {
+        assert!(allows("https://vpn.test", "https://auth.vpn.test"));
+        assert!(!allows("https://vpn.test", "https://10.9.9.9"));
+        assert!(!allows("https://vpn.test", "https://198.19.7.9"));
     }
 }
