@@ -71,9 +71,9 @@ pub(crate) fn wait_until(home: &Home, workload: &Workload, until: WaitCondition)
     status_or_fallback(home, workload, waited)
 }
 
-/// Waits until a new workload has finished, or until another command has restarted it.
-pub(crate) fn wait_for_first_exit(home: &Home, workload: &Workload) -> anyhow::Result<WorkloadStatus> {
-    let wait = Wait { id: workload.pod_uid.clone(), until: WaitCondition::Finished, generation: Some(1) };
+/// Waits until the boot `generation` has finished, or until another command has restarted the workload.
+pub(crate) fn wait_for_exit(home: &Home, workload: &Workload, generation: u64) -> anyhow::Result<WorkloadStatus> {
+    let wait = Wait { id: workload.pod_uid.clone(), until: WaitCondition::Finished, generation: Some(generation) };
     status_or_fallback(home, workload, node::client(home).call_unless_stopped(wait))
 }
 
@@ -130,19 +130,37 @@ pub(crate) fn start(home: &Home, names: &[String]) -> anyhow::Result<()> {
 
 /// Boots a workload unless it is active, and waits until its app has started.
 pub(crate) fn start_one(home: &Home, workload: &Workload) -> anyhow::Result<()> {
-    let status = node::client(home).call(Inspect { id: workload.pod_uid.clone() })?.status;
+    let status = prepare_start(home, workload)?;
     if !status.state.is_active() {
-        emulation::check(home, workload)?;
-        limits::check(home, workload)?;
         boot(home, workload, status.generation)?;
     }
 
     wait_until_started(home, workload)
 }
 
+/// Starts the node, and returns the workload's status. Fails if it is inactive and this host cannot boot it.
+pub(crate) fn prepare_start(home: &Home, workload: &Workload) -> anyhow::Result<WorkloadStatus> {
+    let status = node::client(home).call(Inspect { id: workload.pod_uid.clone() })?.status;
+    if !status.state.is_active() {
+        emulation::check(home, workload)?;
+        limits::check(home, workload)?;
+    }
+
+    Ok(status)
+}
+
 /// Begins the boot that follows `generation`, which is 0 for a new workload.
 pub(crate) fn boot(home: &Home, workload: &Workload, generation: u64) -> anyhow::Result<()> {
-    let started = node::client(home).call(Start { id: workload.pod_uid.clone(), generation: Some(generation) });
+    call_start(home, workload, Start { id: workload.pod_uid.clone(), generation: Some(generation), attach: false })
+}
+
+/// Like [`boot`], but the command waits for the caller to attach.
+pub(crate) fn boot_attached(home: &Home, workload: &Workload, generation: u64) -> anyhow::Result<()> {
+    call_start(home, workload, Start { id: workload.pod_uid.clone(), generation: Some(generation), attach: true })
+}
+
+fn call_start(home: &Home, workload: &Workload, call: Start) -> anyhow::Result<()> {
+    let started = node::client(home).call(call);
     node::print_notes(started.with_context(|| format!("failed to start {}", workload.name))?);
     Ok(())
 }

@@ -43,7 +43,7 @@ use nova_local::host;
 #[global_allocator]
 static ALLOCATOR: nova_alloc::AccountingAllocator = nova_alloc::AccountingAllocator;
 
-/// Exit code when `run` or `exec` itself fails, as under Docker. Other codes are the container's.
+/// Exit code when a command that reports a process's exit code itself fails, as for `docker run`.
 const EXIT_NOT_RUN: u8 = 125;
 
 /// Run OCI images in microVMs that can reach only what you allow
@@ -64,6 +64,10 @@ enum Command {
     Logs(terminal::LogsArgs),
     /// Run a command in a workload
     Exec(terminal::ExecArgs),
+    /// Connect your terminal to a running workload
+    ///
+    /// If the workload was created with -t, closing the terminal leaves it running. `nova logs` prints earlier output.
+    Attach(terminal::AttachArgs),
     /// Copy files from or to a workload, even one that has exited
     Cp(cp::CpArgs),
     /// Fetch the work of a `run --repo` workload as the Git ref nova/NAME
@@ -74,9 +78,9 @@ enum Command {
     PortForward(port_forward::PortForwardArgs),
     /// Stop workloads
     Stop(lifecycle::Names),
-    /// Start stopped workloads
-    Start(lifecycle::Names),
-    /// Stop and start workloads
+    /// Run the commands of stopped workloads again, with their files
+    Start(terminal::StartArgs),
+    /// Stop workloads, and run their commands again
     Restart(lifecycle::Names),
     /// Send a signal to workloads
     Kill(lifecycle::KillArgs),
@@ -84,7 +88,7 @@ enum Command {
     Wait(lifecycle::Names),
     /// Print changes to workloads as they happen
     Events(events::EventsArgs),
-    /// Remove workloads
+    /// Delete workloads and their files
     Rm(lifecycle::RmArgs),
     /// Watch request rates, latency and denials
     ///
@@ -157,7 +161,11 @@ fn main() -> ExitCode {
     nova_alloc::enable_wipe_on_free();
 
     let command = Cli::try_parse().unwrap_or_else(|error| usage::exit(error)).command;
-    let failure = if matches!(command, Command::Run(_) | Command::Exec(_)) { EXIT_NOT_RUN } else { 1 };
+    let failure = match &command {
+        Command::Run(_) | Command::Exec(_) | Command::Attach(_) => EXIT_NOT_RUN,
+        Command::Start(args) if args.is_attached() => EXIT_NOT_RUN,
+        _ => 1,
+    };
 
     match execute(command) {
         Ok(code) => code,
@@ -201,6 +209,8 @@ fn dispatch(home: &Home, command: Command) -> anyhow::Result<ExitCode> {
     match command {
         Command::Run(args) => return run::run(home, *args),
         Command::Exec(args) => return terminal::exec(home, &args),
+        Command::Attach(args) => return terminal::attach(home, &args),
+        Command::Start(args) => return terminal::start(home, &args),
         Command::Doctor(args) => return doctor::run(&args),
         Command::Cp(args) => cp::run(home, &args),
         Command::Fetch(args) => repo::fetch(home, &args),
@@ -209,7 +219,6 @@ fn dispatch(home: &Home, command: Command) -> anyhow::Result<ExitCode> {
         Command::PortForward(args) => port_forward::run(home, &args),
         Command::Top(args) => observe::top(home, &args),
         Command::Stop(args) => lifecycle::stop(home, &args.names),
-        Command::Start(args) => lifecycle::start(home, &args.names),
         Command::Restart(args) => lifecycle::restart(home, &args.names),
         Command::Kill(args) => lifecycle::kill(home, &args),
         Command::Wait(args) => lifecycle::wait(home, &args.names),

@@ -82,7 +82,7 @@ pub(crate) fn run(home: &Home, args: &PortForwardArgs) -> anyhow::Result<()> {
     let state = lifecycle::status(home, &workload)?.state;
     let State::Running { started_at, .. } = state else {
         ensure!(!state.is_active(), "{name} is starting: try again when `nova ps` shows it as up");
-        bail!("{name} is not running: start it with `nova start {name}`");
+        bail!(nova_local::hints::not_running(&workload));
     };
 
     let listeners = args.ports.iter().map(|port| ports::listen(port.listen)).collect::<anyhow::Result<Vec<_>>>()?;

@@ -92,7 +92,7 @@ fn separates_lifecycle_steps() {
 
     let attaching = client.clone();
     let attach = thread::spawn(move || attaching.call(Attach { id: ID.into() }));
-    client.call(Start { id: ID.into(), generation: None }).unwrap();
+    client.call(Start { id: ID.into(), generation: None, attach: false }).unwrap();
     UnixStream::connect(attach.join().unwrap().unwrap().socket).unwrap();
     wait_until_within(TIMEOUT, "the job runs", || host.nova("logs job") == "up\n");
 
@@ -119,7 +119,7 @@ fn repeated_calls_run_job_once() {
         kill_daemon(&host);
         assert_eq!(host.workload("job")["state"], expected);
 
-        client.call(Start { id: ID.into(), generation: Some(0) }).unwrap();
+        client.call(Start { id: ID.into(), generation: Some(0), attach: false }).unwrap();
         wait(&client, WaitCondition::Finished);
     }
 
@@ -315,7 +315,7 @@ fn stop_cancels_pending_start() {
     client.call(create(&workload)).unwrap();
     send(&host.json("node status --json")["supervisors"][0]["pid"], signal::SIGSTOP);
 
-    let start = thread::spawn(move || client.call(Start { id: ID.into(), generation: None }));
+    let start = thread::spawn(move || client.call(Start { id: ID.into(), generation: None, attach: false }));
     wait_until_within(TIMEOUT, "the start waits", || host.workload("job")["state"] == "starting");
     host.nova("stop job");
     assert_eq!(start.join().unwrap().unwrap_err().code, ErrorCode::FailedPrecondition);

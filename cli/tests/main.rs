@@ -4,6 +4,7 @@
 
 mod agents;
 mod api;
+mod attach;
 mod build;
 mod common;
 mod compat;

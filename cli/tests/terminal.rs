@@ -70,16 +70,16 @@ impl Drop for Background {
 }
 
 #[track_caller]
-fn wait(child: &mut Child) -> Option<i32> {
+pub(crate) fn wait(child: &mut Child) -> Option<i32> {
     wait_for_within(TIMEOUT, "the command exits", || child.try_wait().unwrap()).code()
 }
 
 /// Returns `run --isolation container FLAGS IMAGE`.
-fn run(host: &Host, flags: &str) -> String {
+pub(crate) fn run(host: &Host, flags: &str) -> String {
     format!("run --isolation container {flags} {}", busybox().write(&host.dir().join("busybox")))
 }
 
-fn resize(terminal: impl AsFd, ws_row: u16, ws_col: u16) {
+pub(crate) fn resize(terminal: impl AsFd, ws_row: u16, ws_col: u16) {
     tcsetwinsize(terminal, Winsize { ws_row, ws_col, ws_xpixel: 0, ws_ypixel: 0 }).unwrap();
 }
 

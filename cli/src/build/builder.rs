@@ -192,7 +192,7 @@ fn remove_abandoned(home: &Home, volume: &str) -> anyhow::Result<()> {
         if workload.guest.mounts.iter().any(|mount| mount.volume.as_deref() == Some(volume)) {
             let name = &workload.name;
             let is_builder = workload.project.is_none() && workload.labels.contains_key(LABEL);
-            ensure!(is_builder, "{name} uses the volume {volume}: run `nova rm {name}` first");
+            ensure!(is_builder, "{name} uses the volume {volume}: {}", nova_local::hints::remove_first(name));
             remove(home, &workload)?;
         }
     }

@@ -353,7 +353,7 @@ pub(super) fn warnings(project: &Project, plan: &[PlannedService], mut all: Vec<
     let declared: Vec<_> = services.iter().map(|(key, _)| naming::service_name(key)).collect();
     for workload in all.iter().filter(|workload| workload.project.as_ref() == Some(&project.name)) {
         if !declared.iter().any(|name| name == workload.short_name()) {
-            warnings.push(format!("{0} is no longer in the file: run `nova rm -f {0}`", workload.name));
+            warnings.push(format!("{0} is no longer in the file: delete it with `nova rm -f {0}`", workload.name));
         }
     }
     all.extend(plan.iter().map(|planned| planned.draft.workload.clone()));

@@ -105,11 +105,11 @@ pub(super) const CAUSES: &[Cause] = &[
     fail("endpoint.no_audit", "free space on the disk of the audit log"),
     fail("endpoint.failed", "look up the reason {subject} in docs/reference/phases.md"),
     fail("app.exited", "read the pod's logs for the cause, then `nova-agent restart {subject}`")
-        .locally("nova logs {subject}; nova start {subject}"),
+        .locally("nova logs {subject}; nova start {subject}  # runs its command again"),
     fail("app.down", "restart the app of {subject}, and check that it listens on its target_port")
-        .locally("nova logs {subject}; nova restart {subject}"),
+        .locally("nova logs {subject}; nova restart {subject}  # runs its command again"),
     fail("app.blocked", "correct what the message names, then `nova-agent restart {subject}`")
-        .locally("nova restart {subject}"),
+        .locally("nova restart {subject}  # runs its command again"),
     warn("app.starting", "wait; if it persists, check that the app of {subject} listens on its target_port")
         .locally("wait; if it persists, read `nova logs {subject}`"),
     fail("supervisor.not_ready", "follow the message; {log} has details"),

@@ -54,7 +54,7 @@ fn emulated_workloads(status: &NodeStatus) -> Option<Check> {
     }
 
     let detail = format!("these workloads are emulated, which is not a security boundary: {}", names.join(", "));
-    let condition = if status.accel == Some(Accel::Kvm) { "" } else { "  # once KVM works" };
-    let fix = format!("nova restart {}{condition}", names.join(" "));
+    let condition = if status.accel == Some(Accel::Kvm) { "" } else { "once KVM works; " };
+    let fix = format!("nova restart {}  # {condition}runs each command again", names.join(" "));
     Some(Check::new("emulation", Scope::Optional, problem(detail, fix)))
 }

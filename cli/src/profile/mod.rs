@@ -132,7 +132,7 @@ fn activate(home: &Home, previous: Option<&Profile>, mut profile: Profile) -> an
 
     for workload in users(home, &profile.image)?.iter().filter(|workload| is_enforced(workload)) {
         store::install(home, &lock, &profile, workload)?;
-        output::note(&format!("To apply it to {0}, run `nova restart {0}`.", workload.name));
+        output::note(&format!("To apply it to {0}, run its command again with `nova restart {0}`.", workload.name));
     }
 
     Ok(())
@@ -158,7 +158,7 @@ fn unenforced_warning(workload: &Workload) -> String {
     let needs_approval = workload.guest.record_syscalls && !workload.is_recording_approved;
     let approve = if needs_approval { "approve its recording and " } else { "" };
     let automatic = if workload.guest.restart.is_some() { " Automatic restarts do not count." } else { "" };
-    format!("{0} is not enforced until you {approve}run `nova restart {0}`.{automatic}", workload.name)
+    format!("{0} is not enforced until you {approve}run it again with `nova restart {0}`.{automatic}", workload.name)
 }
 
 fn list(home: &Home, json: bool) -> anyhow::Result<()> {
@@ -232,7 +232,10 @@ fn remove(home: &Home, target: &str, keeps_profile: bool) -> anyhow::Result<()> 
 
     let needs_files = |user: &Workload| user.guest.record_syscalls || (user.is_supervised && !keeps_profile);
     if let Some(Workload { name, .. }) = users(home, &image)?.into_iter().find(needs_files) {
-        bail!("cannot remove them while workload {name} is recorded or enforced: run `nova rm {name}` first");
+        bail!(
+            "cannot remove them while workload {name} is recorded or enforced: {}",
+            nova_local::hints::remove_first(&name)
+        );
     }
 
     for recording in of_image(&recordings, &image) {

@@ -25,7 +25,7 @@ use nova_proto::spec::Runtime;
 pub(crate) use self::args::RunArgs;
 use crate::image::{self, PullPolicy};
 use crate::rules::{RuleArgs, SecretValues};
-use crate::{emulation, lifecycle, limits, network, node, observe, output, repo, terminal};
+use crate::{emulation, lifecycle, limits, network, node, output, repo, terminal};
 
 /// Length from which a secret's value cannot occur in other text by chance.
 pub(crate) const MIN_DISTINCT_SECRET_LEN: usize = 8;
@@ -59,15 +59,12 @@ pub(crate) fn run(home: &Home, mut args: RunArgs) -> anyhow::Result<ExitCode> {
         repo::copy(home, origin, &workload).inspect_err(|_| discard(home, &workload))?;
     }
 
-    let result = if args.detach { run_detached(home, &workload) } else { run_attached(home, &workload) };
-    if result.is_err() {
-        discard(home, &workload);
-    }
-    if origin.is_some() && !args.detach {
-        repo::remind(home, &workload);
+    if args.detach {
+        return run_detached(home, &workload).inspect_err(|_| discard(home, &workload));
     }
 
-    result
+    let ending = terminal::run_attached(home, &workload).inspect_err(|_| discard(home, &workload));
+    terminal::conclude(home, &workload, ending)
 }
 
 /// Adds the mounts of `--volumes-from`, except where another flag has the same target.
@@ -102,35 +99,6 @@ fn run_detached(home: &Home, workload: &Workload) -> anyhow::Result<ExitCode> {
 
     output::print(&format!("{}\n", workload.name))?;
     Ok(ExitCode::SUCCESS)
-}
-
-fn run_attached(home: &Home, workload: &Workload) -> anyhow::Result<ExitCode> {
-    let notices = observe::DenialNotices::open(home, workload)?.follow();
-    let exit_code = terminal::start_attached(home, workload)?;
-    drop(notices);
-
-    // The exit must be visible to the next command. A workload with a restart policy may never finish.
-    let status = match workload.guest.restart {
-        Some(_) => lifecycle::wait_until(home, workload, WaitCondition::Started)?,
-        None => lifecycle::wait_for_first_exit(home, workload)?,
-    };
-
-    if let Err(error) = observe::print_summary(home, workload) {
-        output::note(&format!("nova: failed to summarize the denials: {error:#}"));
-    }
-    if status.is_timed_out {
-        output::note(&format!("nova: {}", output::timed_out(workload)));
-    }
-    if workload.auto_remove {
-        lifecycle::finish_auto_removal(home, workload)?;
-    }
-
-    match (exit_code, status.state) {
-        (Some(exit_code), _) | (_, State::Exited { exit_code, .. }) => Ok(exit_code.into()),
-        (_, State::Failed { error }) if !status.has_started => bail!("failed to start {}: {error}", workload.name),
-        (_, State::Failed { error }) => bail!("{} failed: {error}", workload.name),
-        _ => bail!("{} was killed", workload.name),
-    }
 }
 
 /// Removes a workload whose app has never run, so that the corrected command can reuse its name.

@@ -2,13 +2,14 @@
 
 use std::process::ExitCode;
 
-use anyhow::{Context, ensure};
+use anyhow::{bail, ensure};
 use nova_local::home::Home;
-use nova_local::records;
+use nova_local::{hints, records};
 use nova_proto::container::{MAX_PAYLOAD_LEN, Process};
 use nova_proto::local::Workload;
 
-use super::session::Session;
+use super::session::{Ending, Session, Target};
+use super::stdio::check_terminal;
 use crate::lifecycle::is_active;
 use crate::observe::DenialNotices;
 
@@ -62,23 +63,27 @@ pub(crate) fn exec(home: &Home, args: &ExecArgs) -> anyhow::Result<ExitCode> {
     // The message also holds the window size.
     ensure!(process.len() + 4 <= MAX_PAYLOAD_LEN, "the command and its variables exceed 256 KiB: use standard input");
 
-    ensure!(is_active(home, workload)?, "{name} is not running: see `nova ps --all`, or run `nova start {name}`");
-    let session = Session { home, workload, exec: Some(process), tty: args.tty, stdin: args.interactive };
-    let code = run_with_notices(&session)?;
-    code.map(ExitCode::from).with_context(|| format!("{name} stopped before the command ended: see `nova ps --all`"))
+    ensure!(is_active(home, workload)?, hints::not_running(workload));
+    check_terminal(args.interactive, args.tty)?;
+
+    let session = Session { home, workload, target: Target::Exec(process), tty: args.tty, stdin: args.interactive };
+    match run_with_notices(&session)? {
+        Some(Ending::Exited(code)) => Ok(code.into()),
+        _ => bail!("{name} stopped before the command ended: see `nova ps --all`"),
+    }
 }
 
 /// Denials may be another process's, so without a terminal they are mentioned only if the command fails.
-fn run_with_notices(session: &Session<'_>) -> anyhow::Result<Option<u8>> {
+fn run_with_notices(session: &Session<'_>) -> anyhow::Result<Option<Ending>> {
     let notices = DenialNotices::open(session.home, session.workload)?;
     if session.tty {
         let _printer = notices.follow();
         return session.run();
     }
 
-    let code = session.run()?;
-    if code != Some(0) {
+    let ending = session.run()?;
+    if ending != Some(Ending::Exited(0)) {
         notices.print();
     }
-    Ok(code)
+    Ok(ending)
 }

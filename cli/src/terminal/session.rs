@@ -11,15 +11,16 @@ use nix::sys::signal::Signal::{self, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, 
 use nova_agent::console;
 use nova_daemon::unix::UnixStream;
 use nova_local::home::Home;
-use nova_proto::container::{Message, MessageReader};
+use nova_proto::container::{Message, MessageReader, WindowSize};
 use nova_proto::local::{Attach, Console, ErrorCode, State, WaitCondition, Workload};
+use rustix::io::Errno;
 use tokio::io::{ReadHalf, WriteHalf, split};
 use tokio::signal::unix::{self, SignalKind};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
-use super::stdio::{RawMode, check_terminal, read_input, window_size, write_output};
+use super::stdio::{RawMode, read_input, window_size, write_output};
 use crate::{lifecycle, node, output};
 
 /// Time after `SIGKILL` at which the command ends even if its streams are blocked.
@@ -28,39 +29,63 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const EXIT_KILLED: u8 = 137;
 /// Exit code of a process that was killed by `SIGPIPE`.
 const EXIT_BROKEN_PIPE: u8 = 141;
+/// Time for which a program sees a different window size, so that it notices the change.
+const REDRAW_DELAY: Duration = Duration::from_millis(250);
+/// A time after all logged output. A replay would repeat queries to the terminal, whose responses become input.
+const NO_REPLAY: u64 = u64::MAX;
 const FORWARDED_SIGNALS: [Signal; 6] = [SIGINT, SIGTERM, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2];
 
 type Reader = MessageReader<ReadHalf<UnixStream>>;
 type Writer = WriteHalf<UnixStream>;
 
-/// Starts a new workload, connects this process's streams and signals to its main process, and returns the exit code.
-/// Returns `None` if the monitor disappears first.
-pub(crate) fn start_attached(home: &Home, workload: &Workload) -> anyhow::Result<Option<u8>> {
-    Session { home, workload, exec: None, tty: workload.guest.tty, stdin: workload.guest.stdin }.run()
-}
-
 /// A session with one process.
 pub(super) struct Session<'a> {
     pub(super) home: &'a Home,
     pub(super) workload: &'a Workload,
-    /// The JSON-encoded process to start, or `None` for the main process.
-    pub(super) exec: Option<Vec<u8>>,
+    pub(super) target: Target,
     pub(super) tty: bool,
     pub(super) stdin: bool,
 }
 
-/// A connection to the monitor that has received its first response.
+/// The process of a session.
+#[derive(PartialEq)]
+pub(super) enum Target {
+    /// The main process of a new boot, which follows the generation `previous`.
+    Boot { previous: u64 },
+    /// The main process, which is already running.
+    Running,
+    /// A new process, encoded as JSON.
+    Exec(Vec<u8>),
+}
+
+/// The reason why a session has ended.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Ending {
+    Exited(u8),
+    /// The main process keeps running without this client.
+    Detached,
+}
+
+/// A connection to the monitor of a process that has started, or has failed to.
 struct Connection {
-    first: Message,
+    /// A response that has already been read.
+    first: Option<Message>,
     reader: Reader,
     writer: Writer,
 }
 
-impl Session<'_> {
-    /// Runs the session as described for [`start_attached`].
-    pub(super) fn run(&self) -> anyhow::Result<Option<u8>> {
-        check_terminal(self.stdin, self.tty)?;
+impl<'a> Session<'a> {
+    pub(super) fn with_main_process(
+        home: &'a Home,
+        workload: &'a Workload,
+        target: Target,
+        is_interactive: bool,
+    ) -> Self {
+        Self { home, workload, target, tty: workload.guest.tty, stdin: workload.guest.stdin && is_interactive }
+    }
 
+    /// Connects this process's streams and signals to the target. Returns `None` if the monitor disappears.
+    pub(super) fn run(&self) -> anyhow::Result<Option<Ending>> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let result = runtime.block_on(async {
             let mut signals = Signals::install().context("failed to install signal handlers")?;
@@ -81,11 +106,9 @@ impl Session<'_> {
     }
 
     async fn wait_for_start(&self) -> anyhow::Result<Option<Connection>> {
-        if self.exec.is_some() {
-            return self.open().await;
-        }
+        let Target::Boot { previous } = self.target else { return self.open().await };
 
-        self.call_node(|home, workload| lifecycle::boot(home, workload, 0)).await?;
+        self.call_node(move |home, workload| lifecycle::boot_attached(home, workload, previous)).await?;
         tokio::select! {
             biased;
             opened = self.open() => opened,
@@ -94,13 +117,16 @@ impl Session<'_> {
     }
 
     /// Runs blocking calls on another thread, so that a signal can interrupt the wait.
-    async fn call_node<T: Send + 'static>(&self, call: fn(&Home, &Workload) -> anyhow::Result<T>) -> anyhow::Result<T> {
+    async fn call_node<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&Home, &Workload) -> anyhow::Result<T> + Send + 'static,
+    ) -> anyhow::Result<T> {
         let home = self.home.clone();
         let workload = self.workload.clone();
         spawn_blocking(move || call(&home, &workload)).await?
     }
 
-    /// Waits for the monitor, sends the request and returns the first response.
+    /// Waits for the monitor, sends the request, and waits for a new process to start.
     async fn open(&self) -> anyhow::Result<Option<Connection>> {
         let Some(Console { socket }) = self.call_node(find_console).await? else { return Ok(None) };
         let stream = match UnixStream::connect(&socket).await {
@@ -111,30 +137,37 @@ impl Session<'_> {
         };
         let (reader, mut writer) = split(stream);
 
-        let request = match &self.exec {
-            Some(process) => Message::Exec(window_size(), process.clone()),
-            None => Message::Start(window_size()),
+        let request = match &self.target {
+            Target::Boot { .. } => Message::Start(window_size()),
+            Target::Running => Message::Attach(NO_REPLAY),
+            Target::Exec(process) => Message::Exec(window_size(), process.clone()),
         };
 
         // If this fails, so does the read.
         let _ = request.write(&mut writer).await;
 
         let mut reader = MessageReader::new(reader);
+        if self.target == Target::Running {
+            return Ok(Some(Connection { first: None, reader, writer }));
+        }
+
         let Ok(first) = reader.next().await else { return Ok(None) };
-        Ok(Some(Connection { first, reader, writer }))
+        Ok(Some(Connection { first: Some(first), reader, writer }))
     }
 
-    async fn relay(&self, connection: Connection, signals: Signals) -> anyhow::Result<Option<u8>> {
+    async fn relay(&self, connection: Connection, signals: Signals) -> anyhow::Result<Option<Ending>> {
         let Connection { first, reader, writer } = connection;
         let raw_mode = if self.tty && self.stdin { Some(RawMode::enter()?) } else { None };
 
         let (control, control_rx) = mpsc::unbounded_channel();
         let mut outcome = Outcome::default();
         tokio::select! {
-            () = self.copy_output(first, reader, &control, &mut outcome) => {}
-            never = self.copy_input(writer, control_rx) => match never {},
+            // A hangup also breaks pipelines, and must detach before a failed write kills the process.
+            biased;
+            ending = self.forward_signals(signals, &control) => outcome.ending = Some(ending),
             never = self.forward_resizes(&control) => match never {},
-            () = self.forward_signals(signals, &control) => outcome.code = Some(EXIT_KILLED),
+            () = self.copy_input(writer, control_rx) => outcome.ending = Some(Ending::Detached),
+            () = self.copy_output(first, reader, &control, &mut outcome) => {}
         }
         drop(raw_mode);
 
@@ -143,16 +176,20 @@ impl Session<'_> {
         }
 
         match outcome.write_error {
-            Some(error) if error.kind() == ErrorKind::BrokenPipe => Ok(Some(EXIT_BROKEN_PIPE)),
+            Some(error) if error.kind() == ErrorKind::BrokenPipe => Ok(Some(Ending::Exited(EXIT_BROKEN_PIPE))),
             Some(error) => Err(error).context("failed to write the command's output, so it was killed"),
-            None => Ok(outcome.code),
+            None => Ok(outcome.ending),
         }
     }
 
-    /// Copies output until the process exits. If that fails, the process is killed, as it would be by `SIGPIPE` if it
-    /// wrote to the pipe itself.
-    async fn copy_output(&self, first: Message, mut reader: Reader, control: &Control, outcome: &mut Outcome) {
-        let mut next = Ok(first);
+    /// Copies output until the process exits. If that fails, the session detaches, or else the process is killed, as it
+    /// would be by `SIGPIPE` if it wrote to the pipe itself.
+    async fn copy_output(&self, first: Option<Message>, mut reader: Reader, control: &Control, outcome: &mut Outcome) {
+        let mut next = match first {
+            Some(first) => Ok(first),
+            None => reader.next().await,
+        };
+
         while let Ok(message) = next {
             let is_stderr = matches!(message, Message::Stderr(_));
             match message {
@@ -160,6 +197,11 @@ impl Session<'_> {
                     output::watch_workload_output(&data);
                     let written = spawn_blocking(move || write_output(is_stderr, &data)).await;
                     if let Err(error) = written.unwrap_or_else(|error| Err(error.into())) {
+                        if self.detaches_on(&error) {
+                            outcome.ending = Some(Ending::Detached);
+                            return;
+                        }
+
                         outcome.write_error = Some(error);
                         self.send_signal(SIGKILL, control).await;
                         let discard = async { while !matches!(reader.next().await, Ok(Message::Exit(_)) | Err(_)) {} };
@@ -170,7 +212,7 @@ impl Session<'_> {
                 Message::Error(text) => outcome.guest_error = Some(text),
                 Message::OutOfMemory => outcome.guest_error = Some(output::out_of_memory(self.workload)),
                 Message::Exit(code) => {
-                    outcome.code = Some(code);
+                    outcome.ending = Some(Ending::Exited(code));
                     return;
                 }
                 _ => {}
@@ -181,7 +223,8 @@ impl Session<'_> {
     }
 
     /// Sends stdin and control messages. Write errors are left to the output side, which has yet to read the exit code.
-    async fn copy_input(&self, mut writer: Writer, mut control: mpsc::UnboundedReceiver<Message>) -> Infallible {
+    /// Returns only to detach.
+    async fn copy_input(&self, mut writer: Writer, mut control: mpsc::UnboundedReceiver<Message>) {
         let mut read = if self.stdin { Some(spawn_blocking(read_input)) } else { None };
         loop {
             let message = tokio::select! {
@@ -191,6 +234,13 @@ impl Session<'_> {
                     Ok(Ok(data)) if !data.is_empty() => {
                         read = Some(spawn_blocking(read_input));
                         Message::Stdin(data)
+                    }
+                    // In raw mode, Ctrl-D is data, so only a hangup ends the input.
+                    _ if self.detaches_on_hangup() => return,
+                    // The process's input stays open for the next client.
+                    _ if self.target == Target::Running => {
+                        read = None;
+                        continue;
                     }
                     _ => {
                         read = None;
@@ -209,30 +259,37 @@ impl Session<'_> {
         if self.tty
             && let Ok(mut resizes) = unix::signal(SignalKind::from_raw(SIGWINCH as i32))
         {
+            if self.target == Target::Running {
+                force_redraw(control).await;
+            }
+
             // The first message covers changes during the boot.
-            while control.send(Message::Resize(window_size())).is_ok() {
-                if resizes.recv().await.is_none() {
-                    break;
-                }
+            send_size(window_size(), control);
+            while resizes.recv().await.is_some() {
+                send_size(window_size(), control);
             }
         }
         pending().await
     }
 
     /// Forwards signals. PID 1 ignores those that it has no handler for, so a second `SIGINT` becomes `SIGKILL`.
-    /// Returns if the session outlasts that.
-    async fn forward_signals(&self, mut signals: Signals, control: &Control) {
+    /// Returns if the session outlasts that, or to detach.
+    async fn forward_signals(&self, mut signals: Signals, control: &Control) -> Ending {
         let mut was_interrupted = false;
         loop {
             let signal = signals.next().await;
+            if signal == SIGHUP && self.detaches_on_hangup() {
+                return Ending::Detached;
+            }
+
             let is_repeat = signal == SIGINT && was_interrupted;
             self.send_signal(if is_repeat { SIGKILL } else { signal }, control).await;
 
             // In an exec session, a signal can be stuck behind unread input. Ending the session kills the process.
-            let may_be_stuck = self.exec.is_some() && self.stdin && [SIGTERM, SIGHUP, SIGQUIT].contains(&signal);
+            let may_be_stuck = self.is_exec() && self.stdin && [SIGTERM, SIGHUP, SIGQUIT].contains(&signal);
             if is_repeat || may_be_stuck {
                 let _ = timeout(KILL_TIMEOUT, signals.next()).await;
-                return;
+                return Ending::Exited(EXIT_KILLED);
             }
 
             if signal == SIGINT {
@@ -246,11 +303,40 @@ impl Session<'_> {
     /// Signals the process, unless it has exited. The main process has a separate path that input cannot block.
     async fn send_signal(&self, signal: Signal, control: &Control) {
         let message = Message::Signal(signal as u8);
-        if self.exec.is_some() {
+        if self.is_exec() {
             let _ = control.send(message);
         } else if let Ok(mut monitor) = console::connect(&self.home.container_dir(&self.workload.pod_uid)).await {
             let _ = message.write(&mut monitor).await;
         }
+    }
+
+    fn is_exec(&self) -> bool {
+        matches!(self.target, Target::Exec(_))
+    }
+
+    /// Returns whether the process has a terminal that a later client can attach to.
+    fn detaches_on_hangup(&self) -> bool {
+        self.tty && !self.is_exec()
+    }
+
+    /// Returns whether the process survives this failure to write its output. Only its starter may kill it.
+    fn detaches_on(&self, error: &io::Error) -> bool {
+        let is_hangup = Errno::from_io_error(error) == Some(Errno::IO);
+        self.target == Target::Running || (is_hangup && self.detaches_on_hangup())
+    }
+}
+
+/// Narrows the window briefly. The kernel sends `SIGWINCH` only for a new size, and Node.js compares the sizes again.
+async fn force_redraw(control: &Control) {
+    let size = window_size();
+    send_size(WindowSize { columns: size.columns.saturating_sub(1), ..size }, control);
+    sleep(REDRAW_DELAY).await;
+}
+
+fn send_size(size: WindowSize, control: &Control) {
+    // A client whose terminal is missing or has hung up leaves the size as it is.
+    if size != WindowSize::default() {
+        let _ = control.send(Message::Resize(size));
     }
 }
 
@@ -274,7 +360,7 @@ type Control = mpsc::UnboundedSender<Message>;
 /// How a session ended.
 #[derive(Default)]
 struct Outcome {
-    code: Option<u8>,
+    ending: Option<Ending>,
     guest_error: Option<String>,
     write_error: Option<io::Error>,
 }

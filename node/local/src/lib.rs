@@ -32,6 +32,7 @@ pub mod file_limit;
 pub mod file_system;
 pub mod files;
 pub mod grant;
+pub mod hints;
 pub mod home;
 pub mod host;
 pub mod names;

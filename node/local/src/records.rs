@@ -66,7 +66,7 @@ fn recover(home: &Home, pod_uid: &str, path: &Path, error: &anyhow::Error) -> Wo
 
     let path = path.display();
     workload.damage = Some(format!(
-        "{path} is damaged ({error}): repair it and restart the node, or run `nova rm -f {}`",
+        "{path} is damaged ({error}): repair it and restart the node, or delete the workload with `nova rm -f {}`",
         workload.name
     ));
     workload

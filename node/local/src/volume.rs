@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::home::{Home, StateLock};
 use crate::projects::ProjectDirs;
-use crate::{records, trash};
+use crate::{hints, records, trash};
 
 const DISK_SUFFIX: &str = ".ext4";
 const ANONYMOUS_PREFIX: &str = "anonymous-";
@@ -160,7 +160,7 @@ pub fn remove(home: &Home, name: &str) -> anyhow::Result<bool> {
     let lock = home.lock()?;
     let Some(volume) = list(home)?.into_iter().find(|volume| volume.name == name) else { return Ok(false) };
     if let Some(user) = volume.used_by.first() {
-        bail!("volume {name} is used by {user}: run `nova rm {user}` first");
+        bail!("volume {name} is used by {user}: {}", hints::remove_first(user));
     }
 
     let trashed = trash::put(home, &volume.path)?;

@@ -140,6 +140,9 @@ pub struct Start {
     /// If set, the call does nothing once the workload has a later generation. A retry then cannot run a job twice.
     #[serde(default)]
     pub generation: Option<u64>,
+    /// Whether this boot waits for a client to attach, so that the client misses no output.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub attach: bool,
 }
 
 /// [`Stop`] and [`Start`], between which the workload is not removed automatically.

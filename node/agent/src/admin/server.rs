@@ -73,7 +73,7 @@ async fn handle_request(request: AdminRequest, agent: &Agent) -> Result<Value, A
             to_json(&wait_for_pod(status_rx, |pod| pod.phase == Phase::Stopped).await?)
         }
         AdminRequest::Restart { pod_uid } => {
-            let status_rx = agent.pods().restart(&pod_uid)?;
+            let status_rx = agent.pods().restart(&pod_uid, false)?;
             to_json(&wait_for_start(status_rx).await?)
         }
         AdminRequest::Sandbox { pod_uid, sandbox } => {

@@ -19,6 +19,8 @@ pub(crate) struct DesiredState {
     /// Whether a stop or a removal skips the drain and the app's grace period.
     pub(super) is_forced: bool,
     pub(super) restarts: u64,
+    /// Whether the boot of the latest requested restart waits for a client to attach.
+    pub(super) wait_for_attach: bool,
     /// The sandbox created by the container runtime, for externally started guests.
     pub(super) sandbox: Option<SandboxAssignment>,
 }
@@ -45,7 +47,7 @@ pub(super) enum Goal {
 
 impl DesiredState {
     pub(super) fn new(placement: Placement) -> Self {
-        Self { placement, goal: Goal::AsPlaced, is_forced: false, restarts: 0, sandbox: None }
+        Self { placement, goal: Goal::AsPlaced, is_forced: false, restarts: 0, wait_for_attach: false, sandbox: None }
     }
 
     pub(super) fn is_up(&self) -> bool {

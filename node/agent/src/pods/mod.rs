@@ -361,10 +361,13 @@ impl Pods {
     }
 
     /// Drains a pod and restarts its guest with the next generation.
-    pub fn restart(&self, pod_uid: &str) -> PodResult {
+    ///
+    /// With `wait_for_attach`, its container starts only once a client has attached.
+    pub fn restart(&self, pod_uid: &str, wait_for_attach: bool) -> PodResult {
         self.change(pod_uid, |desired| {
             desired.goal = Goal::AsPlaced;
             desired.restarts += 1;
+            desired.wait_for_attach = wait_for_attach;
         })
     }
 

@@ -41,7 +41,8 @@ pub(super) fn start(server: Arc<Server>, mut request: Request) -> Result<Respons
 
 fn begin_start(server: &Server, container: &Container) -> Result<Notes> {
     volumes::check_disks(server, &container.workload, &server.list()?)?;
-    Ok(server.node.call(Start { id: container.pod_uid(), generation: Some(container.status.generation) })?)
+    let start = Start { id: container.pod_uid(), generation: Some(container.status.generation), attach: false };
+    Ok(server.node.call(start)?)
 }
 
 pub(super) fn restart(server: Arc<Server>, request: Request) -> Result<Response> {

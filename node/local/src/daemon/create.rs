@@ -16,7 +16,7 @@ use crate::file_limit::FileLimit;
 use crate::grant::{self, join};
 use crate::home::StateLock;
 use crate::shares::SharedPaths;
-use crate::{bundle, compat, names, peers, ports, profile, records, rules, secret, volume};
+use crate::{bundle, compat, hints, names, peers, ports, profile, records, rules, secret, volume};
 
 pub(super) async fn create(node: &Arc<Node>, request: Create) -> Result<Created, Error> {
     node.defer_if_stopping().await;
@@ -135,8 +135,9 @@ fn check_unique(node: &Node, workload: &Workload, others: &[&Workload]) -> Resul
     let Workload { name, pod_uid, secrets, .. } = workload;
     let mut other_secrets = others.iter().flat_map(|other| &other.secrets);
 
-    let message = if others.iter().any(|other| other.name == *name) {
-        format!("{name} already exists: run `nova rm {name}`, or rename it")
+    let message = if let Some(existing) = others.iter().find(|other| other.name == *name) {
+        let is_active = node.find(&existing.pod_uid).is_some_and(|entry| entry.is_active());
+        hints::name_in_use(existing, is_active)
     } else if node.find(pod_uid).is_some() || node.final_status(pod_uid).is_some() {
         format!("the pod UID {pod_uid} has been used: choose a new one at random")
     } else if let Some(taken) = other_secrets.find(|other| secrets.iter().any(|it| it.credential == other.credential)) {

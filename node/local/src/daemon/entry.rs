@@ -7,6 +7,7 @@ use nova_proto::local::{Error, ErrorCode, Workload, WorkloadStatus};
 use tokio::sync::{Mutex, watch};
 
 use super::publisher::Publisher;
+use crate::hints;
 
 /// A workload of the node.
 pub(super) struct Entry {
@@ -100,8 +101,6 @@ impl Entry {
     }
 
     pub(super) fn not_running(&self) -> Error {
-        let name = &self.name;
-        let message = format!("{name} is not running: see `nova ps --all`, or run `nova start {name}`");
-        Error::new(ErrorCode::FailedPrecondition, message)
+        Error::new(ErrorCode::FailedPrecondition, hints::not_running(&self.workload()))
     }
 }

@@ -35,7 +35,17 @@ pub(super) async fn start(node: &Arc<Node>, request: Start) -> Result<Notes, Err
         return Ok(Notes::new());
     }
 
-    boot(node, &entry).await
+    // A first boot takes this setting from the record.
+    if request.attach && status.state == State::Created && !entry.workload().guest.attach {
+        node.update(&entry, enable_attach).await?;
+    }
+
+    boot(node, &entry, request.attach).await
+}
+
+fn enable_attach(workload: &mut Workload, _all: &[&Workload]) -> Result<(), Error> {
+    workload.guest.attach = true;
+    Ok(())
 }
 
 pub(super) async fn restart(node: &Arc<Node>, request: Restart) -> Result<Notes, Error> {
@@ -48,7 +58,7 @@ pub(super) async fn restart(node: &Arc<Node>, request: Restart) -> Result<Notes,
     }
 
     drain(node, &entry).await;
-    boot(node, &entry).await
+    boot(node, &entry, false).await
 }
 
 fn has_booted_since(generation: Option<u64>, status: &WorkloadStatus) -> bool {
@@ -89,7 +99,7 @@ async fn drain(node: &Node, entry: &Entry) {
 }
 
 /// Publishes the rules of an inactive workload, and returns once the agent has begun to boot it.
-async fn boot(node: &Arc<Node>, entry: &Arc<Entry>) -> Result<Notes, Error> {
+async fn boot(node: &Arc<Node>, entry: &Arc<Entry>, wait_for_attach: bool) -> Result<Notes, Error> {
     if let Some(damage) = &entry.workload().damage {
         return Err(failed_precondition(damage));
     }
@@ -103,7 +113,7 @@ async fn boot(node: &Arc<Node>, entry: &Arc<Entry>) -> Result<Notes, Error> {
     entry.observed.send_modify(|observed| observed.is_start_pending = true);
     tracker::refresh(node, entry);
 
-    let result = publish_and_place(node, entry).await;
+    let result = publish_and_place(node, entry, wait_for_attach).await;
     entry.observed.send_modify(|observed| {
         observed.is_start_pending = false;
         // Otherwise the previous boot would be announced again.
@@ -120,7 +130,7 @@ async fn boot(node: &Arc<Node>, entry: &Arc<Entry>) -> Result<Notes, Error> {
     Ok(notes)
 }
 
-async fn publish_and_place(node: &Arc<Node>, entry: &Arc<Entry>) -> Result<Notes, Error> {
+async fn publish_and_place(node: &Arc<Node>, entry: &Arc<Entry>, wait_for_attach: bool) -> Result<Notes, Error> {
     // Rules and identities come first, so that a guest never runs without them.
     let notes = entry.unless_stopped(node.publish(entry)).await??;
     if node.agent.is_shutting_down() {
@@ -136,7 +146,7 @@ async fn publish_and_place(node: &Arc<Node>, entry: &Arc<Entry>) -> Result<Notes
     let generation = entry.status().generation;
     node.place(entry)?;
     if entry.pod.get().is_some() {
-        node.agent.pods().restart(&entry.id).map_err(internal)?;
+        node.agent.pods().restart(&entry.id, wait_for_attach).map_err(internal)?;
     }
 
     tracker::track(node, entry);

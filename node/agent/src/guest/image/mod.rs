@@ -157,13 +157,13 @@ impl ImageHost {
         &self,
         placement: &Placement,
         launch: &ImageLaunch,
-        is_first_boot: bool,
+        wait_for_attach: bool,
     ) -> Result<Container, GuestError> {
         let dir = self.container_dir(placement.pod_uid());
         ContainerStatus::reset(&dir).map_err(io_error("reset the status in", &dir))?;
 
         let container = self.create(placement, launch).await?;
-        Ok(Container { wait_for_attach: launch.attach && is_first_boot, ..container })
+        Ok(Container { wait_for_attach, ..container })
     }
 
     /// Prepares a boot that only serves the pod's files. Its monitor uses `dir`, so the pod's status and log remain.

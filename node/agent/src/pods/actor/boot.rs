@@ -29,9 +29,9 @@ impl PodActor {
             flows.remove(placement.endpoint.ip).await?;
         }
 
-        let is_first_boot = self.is_first_boot(placement);
+        let wait_for_attach = self.waits_for_attach(placement);
         children.on_guest_start(uid, generation);
-        let (container, volumes) = self.prepare_container(placement, is_first_boot).await?.unzip();
+        let (container, volumes) = self.prepare_container(placement, wait_for_attach).await?.unzip();
 
         if placement.guest.runtime == Runtime::Container {
             children.users.release(uid).await;
@@ -85,6 +85,15 @@ impl PodActor {
         Ok((guest, volumes))
     }
 
+    /// Returns whether a client is about to attach to this boot. None is after a restart by the restart policy.
+    fn waits_for_attach(&self, placement: &Placement) -> bool {
+        if self.is_first_boot(placement) {
+            return placement.guest.image.as_ref().is_some_and(|image| image.attach);
+        }
+
+        self.desired_rx.borrow().wait_for_attach && self.status.borrow().restart_count == 0
+    }
+
     /// Returns whether this is the pod's first boot, or repeats one that an exit of the agent has interrupted.
     fn is_first_boot(&self, placement: &Placement) -> bool {
         let Some(record) = self.node.children.pods.get(placement.pod_uid()) else { return true };
@@ -108,7 +117,7 @@ impl PodActor {
     async fn prepare_container(
         &self,
         placement: &Placement,
-        is_first_boot: bool,
+        wait_for_attach: bool,
     ) -> Result<Option<(Container, VolumeClaim)>, GuestError> {
         let Some(launch) = &placement.guest.image else { return Ok(None) };
         let Some(images) = &self.node.images else {
@@ -117,7 +126,7 @@ impl PodActor {
         self.node.driver(placement).check_image(placement)?;
 
         let volumes = images.claim_volumes(placement)?;
-        let container = images.prepare(placement, launch, is_first_boot).await?;
+        let container = images.prepare(placement, launch, wait_for_attach).await?;
         Ok(Some((container, volumes)))
     }
 
