@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use nova_testkit::oci::busybox;
+use nova_testkit::oci::{Layer, busybox};
 use nova_testkit::{wait_for, wait_for_within, wait_until_within};
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
@@ -244,4 +244,31 @@ fn resets_terminal_before_summary() {
     assert!(summary.contains("\x18\x1b\\") && summary.contains("\x1b[m"), "{summary:?}");
 
     assert!(!host.try_nova(&args).stderr.contains('\x1b'), "a file needs no reset");
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn fits_term_and_locale_to_image() {
+    let Some(host) = Host::enter(&fits_term_and_locale_to_image).map(Host::rootless) else { return };
+    let layer = Layer::new()
+        .file("usr/share/terminfo/f/foot", 0o644, "")
+        .file("etc/terminfo/x/xterm-256color", 0o644, "")
+        .file("usr/lib/locale/C.utf8/LC_CTYPE", 0o644, "");
+    let image = busybox().layer(layer);
+    let full = image.write(&host.dir().join("full"));
+    let german = image.env("LANG=de_DE").write(&host.dir().join("german"));
+    host.nova(&format!("run --isolation container -d --name idle {full} sleep 9999"));
+
+    for (term, args, expected) in [
+        ("foot", format!("run --isolation container -t {full}").as_str(), "foot,C.UTF-8"),
+        ("foot", &format!("run --isolation container -t -e TERM=own {german}"), "own,de_DE"),
+        ("foot", &run(&host, "-t"), "xterm,"),
+        ("foot", "exec -t idle", "foot,C.UTF-8"),
+        ("xterm-kitty", "exec -t idle", "xterm-256color,C.UTF-8"),
+        ("dumb", "exec -t idle", "dumb,C.UTF-8"),
+        ("foot", "exec idle", ","),
+    ] {
+        let output = host.script(&format!("TERM={term} nova {args} sh -c 'echo $TERM,$LANG'"));
+        assert_eq!(output.trim(), expected, "{args}");
+    }
 }

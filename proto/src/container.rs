@@ -74,6 +74,9 @@ pub struct ContainerOptions {
     pub clear_command: bool,
     /// Read-only files, which are mounted after all other mounts.
     pub files: Vec<InlineFile>,
+    /// The main process's [`Process::host_term`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host_term: Option<String>,
 }
 
 /// A small file whose contents are part of the container's configuration, such as a secret of a Compose file.
@@ -244,6 +247,9 @@ pub struct Process {
     pub tty: bool,
     /// Whether standard input stays open until [`Message::StdinClosed`].
     pub stdin: bool,
+    /// The `TERM` of the user's terminal. With it and `tty`, the defaults of `TERM` and `LANG` depend on the image.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host_term: Option<String>,
 }
 
 /// The request of a [`Message::Files`] session. Paths and symlinks are resolved in the container's root.

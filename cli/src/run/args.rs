@@ -15,9 +15,9 @@ use nova_proto::spec::Runtime;
 use super::networks::{ContainerName, NetworkArgs, parse_name};
 use super::settings::SettingArgs;
 use crate::image::{PullPolicy, parse_platform};
-use crate::node;
 use crate::repo::RepoArg;
 use crate::rules::RuleArgs;
+use crate::{node, terminal};
 
 /// Fields of a pod spec, each with the flag and the Compose key that set it.
 const FIELD_NAMES: &[(&[&str], &str, &str)] = &[
@@ -217,6 +217,7 @@ impl RunArgs {
             init: self.init,
             nested: self.nested,
             timeout_s: self.timeout,
+            host_term: self.tty.then(terminal::host_term),
             ..settings
         };
 

@@ -9,7 +9,7 @@ use nova_proto::container::{MAX_PAYLOAD_LEN, Process};
 use nova_proto::local::Workload;
 
 use super::session::{Ending, Session, Target};
-use super::stdio::check_terminal;
+use super::stdio::{check_terminal, host_term};
 use crate::lifecycle::is_active;
 use crate::observe::DenialNotices;
 
@@ -58,6 +58,7 @@ pub(crate) fn exec(home: &Home, args: &ExecArgs) -> anyhow::Result<ExitCode> {
         user: args.user.clone(),
         tty: args.tty,
         stdin: args.interactive,
+        host_term: args.tty.then(host_term),
     })?;
 
     // The message also holds the window size.

@@ -9,4 +9,4 @@ mod stdio;
 pub(crate) use attach::{AttachArgs, StartArgs, attach, conclude, run_attached, start};
 pub(crate) use exec::{ExecArgs, exec};
 pub(crate) use logs::{LogsArgs, logs};
-pub(crate) use stdio::{check_terminal, write_output};
+pub(crate) use stdio::{check_terminal, host_term, write_output};

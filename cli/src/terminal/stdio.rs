@@ -38,6 +38,11 @@ pub(crate) fn check_terminal(interactive: bool, tty: bool) -> anyhow::Result<()>
     Ok(())
 }
 
+/// Returns the type of the user's terminal, or Docker's default.
+pub(crate) fn host_term() -> String {
+    std::env::var("TERM").unwrap_or_else(|_| "xterm".to_owned())
+}
+
 /// Returns the size of the terminal, which is zero if there is none.
 pub(super) fn window_size() -> WindowSize {
     let size = tcgetwinsize(stdout()).or_else(|_| tcgetwinsize(stdin())).or_else(|_| tcgetwinsize(stderr()));

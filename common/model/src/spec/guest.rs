@@ -99,6 +99,7 @@ fn reject_image_keys(c: &mut Checker, spec: &GuestSpec) {
         ("user", spec.user.is_some()),
         ("tty", spec.tty),
         ("stdin", spec.stdin),
+        ("host_term", spec.options.host_term.is_some()),
         ("attach", spec.attach),
         ("mounts", !spec.mounts.is_empty()),
         ("stop_signal", spec.stop_signal.is_some()),

@@ -58,6 +58,7 @@ fn start_message(config: &ExecConfig, size: WindowSize, has_stdin: bool) -> Resu
         user: non_empty(&config.user),
         tty: config.tty == Some(true),
         stdin: has_stdin,
+        host_term: None,
     };
 
     if config.privileged == Some(true) {

@@ -23,6 +23,7 @@ mod session;
 mod settings;
 mod spec;
 mod sysctl_filter;
+mod terminal;
 pub mod user;
 mod volume;
 

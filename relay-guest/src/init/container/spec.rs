@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::error::{ProcessError, failed_to};
 use super::rootfs::{INIT, ROOT, SHIM};
 use super::user::User;
-use super::{cgroup, seccomp, settings};
+use super::{cgroup, seccomp, settings, terminal};
 use crate::init::config::forwarder_uid;
 use crate::init::environment::{EGRESS_SOCKET_VAR, JAVA_OPTIONS_VAR, PATH};
 use crate::init::root_dir::RootDir;
@@ -112,7 +112,7 @@ pub(super) fn process(
 
     Ok(json!({
         "args": command(config, process),
-        "env": environment(config, process, &user),
+        "env": environment(config, process, &user, &root),
         "cwd": workdir,
         "user": {"uid": user.uid, "gid": user.gid, "additionalGids": groups},
         "terminal": process.tty,
@@ -156,14 +156,15 @@ fn command(config: &GuestConfig, process: &Process) -> Vec<String> {
     if config.syscalls { [&shim[..], &process.args].concat() } else { process.args.clone() }
 }
 
-fn environment(config: &GuestConfig, process: &Process, user: &User) -> Vec<String> {
+fn environment(config: &GuestConfig, process: &Process, user: &User, root: &RootDir) -> Vec<String> {
     let workload_ip = config.workload_ip.to_string();
     let socket = config.proxy_socket();
     let defaults = [
         ("PATH", Some(PATH)),
         ("HOME", Some(&user.home)),
         ("HOSTNAME", Some(&config.hostnames()[0])),
-        ("TERM", process.tty.then_some("xterm")),
+        ("TERM", terminal::default_term(process, root)),
+        ("LANG", terminal::default_locale(process, root)),
         ("NOVA_WORKLOAD_IP", Some(&workload_ip)),
         (EGRESS_SOCKET_VAR, socket.as_deref().and_then(Path::to_str)),
     ];

@@ -30,6 +30,7 @@ pub(super) fn process(image: &ImageConfig, guest: &Launch, launch: &ImageLaunch)
         user: override_or_inherit(launch.user.as_deref(), image.user.as_deref()),
         tty: launch.tty,
         stdin: launch.stdin,
+        host_term: launch.options.host_term.clone(),
     })
 }
 
