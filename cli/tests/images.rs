@@ -333,7 +333,7 @@ fn explains_docker_usage_in_terms_of_flags() {
         ("run --gpus all app", "--gpus: workloads cannot use the host's devices"),
         ("run --ipc private --pid host app", "--pid host: a workload cannot share"),
         ("run -v /missing/docker.sock:/s app", "control of the host"),
-        ("run -p 53:53/udp app", "inbound UDP"),
+        ("run -p 53:53/udp -w rel app", "warning: --publish 53:53/udp has no effect"),
         ("run --add-host a#b:10.0.0.1 app", "nova: --add-host"),
         ("run --platform linux/s390x app", "this host runs only"),
         ("run -w rel app", "nova: --workdir: expected an absolute path; use /app"),

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::Context;
-use nova_local::compat::{self, Refusal, SettingError};
+use nova_local::compat::{self, Ignored};
 use nova_model::spec::{HealthcheckSpec, MountSpec};
 use nova_proto::local::{ExposedPort, PublishedPort, Workload};
 
@@ -262,10 +262,13 @@ impl Service {
     fn expose(&mut self, node: &Node<'_>) {
         for item in node.items() {
             let Some(text) = item.non_empty() else { continue };
+            if compat::is_udp(&text) {
+                item.warn(Ignored::InboundUdp);
+                continue;
+            }
+
             match compat::parse_exposed(text.rsplit(':').next().unwrap_or_default()) {
                 Ok(ports) => ports.into_iter().for_each(|port| self.settings.expose(port)),
-                // Like an image's `EXPOSE`, it may be mere documentation.
-                Err(SettingError::Refused(Refusal::InboundUdp)) => item.warn("no effect; services accept only TCP"),
                 Err(error) => item.report(error),
             }
         }
@@ -393,14 +396,23 @@ fn words(node: &Node<'_>) -> Vec<String> {
 
 fn published_ports(node: &Node<'_>) -> Option<Vec<PublishedPort>> {
     if !node.value.is_object() {
-        return node.parse(compat::parse_published);
+        let text = node.non_empty()?;
+        if compat::is_udp(&text) {
+            node.warn(Ignored::InboundUdp);
+            return None;
+        }
+
+        return node.check(compat::parse_published(&text));
     }
 
     let [target, published, host_ip, protocol, ..] =
         node.only(["target", "published", "host_ip", "protocol", "mode", "name", "app_protocol"]);
     match protocol.non_empty().map(|name| name.to_ascii_lowercase()).as_deref() {
         None | Some("tcp") => {}
-        Some("udp") => protocol.report(Refusal::InboundUdp),
+        Some("udp") => {
+            node.warn(Ignored::InboundUdp);
+            return None;
+        }
         Some(_) => protocol.report("only TCP ports are supported"),
     }
 

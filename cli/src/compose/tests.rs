@@ -239,7 +239,7 @@ services:
     privileged: true
     devices: [/dev/dri]
     cpuset: 0
-    ports: ["53:53/udp", { target: 80, protocol: udp }]
+    ports: ["53:53/sctp", { target: 80, protocol: sctp }]
     volumes: [undeclared:/data, "/var/run/docker.sock:/s", nfs:/nfs]
     healthcheck: { test: [curl] }
     x-nova: { alow: [db], isolation: none }
@@ -253,6 +253,16 @@ services:
                     healthcheck.test image ports[0] ports[1].protocol privileged volumes[0] volumes[1] x-nova.alow \
                     x-nova.isolation volumes.nfs.driver_opts x-nova";
     assert_eq!(paths.join(" ").replace("services.web.", ""), expected, "{error}");
+}
+
+#[test]
+fn skips_udp_ports() {
+    let project = project("services: { a: { image: i, ports: [80, 53/udp, { target: 54, protocol: udp }] } }");
+    let plan = plan(&project, &[]).unwrap();
+    assert!(plan[0].draft.workload.published.iter().map(|port| port.target).eq([80]));
+
+    let warnings = warnings(&project, &plan, Vec::new()).join("\n");
+    assert!(warnings.contains("ports[1]") && warnings.contains("ports[2]"), "{warnings}");
 }
 
 #[test]

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use anyhow::Context;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use nova_local::compat::{
-    parse_cpus, parse_exposed, parse_memory, parse_mount, parse_pids_limit, parse_published, parse_tmpfs, parse_volume,
+    Ignored, SettingError, is_udp, parse_cpus, parse_exposed, parse_memory, parse_mount, parse_pids_limit,
+    parse_published, parse_tmpfs, parse_volume,
 };
 use nova_model::spec::{GuestSpec, HealthcheckSpec, MountSpec, SpecError};
 use nova_proto::container::ContainerOptions;
@@ -17,7 +18,7 @@ use super::settings::SettingArgs;
 use crate::image::{PullPolicy, parse_platform};
 use crate::repo::RepoArg;
 use crate::rules::RuleArgs;
-use crate::{node, terminal};
+use crate::{node, output, terminal};
 
 /// Fields of a pod spec, each with the flag and the Compose key that set it.
 const FIELD_NAMES: &[(&[&str], &str, &str)] = &[
@@ -44,8 +45,13 @@ const FIELD_NAMES: &[(&[&str], &str, &str)] = &[
     (&["ports"], "--expose", "expose"),
 ];
 
-/// The ports of one flag. Clap would take a nested `Vec` for several values.
-type PortRange<T> = Vec<T>;
+/// The value of `--publish` or `--expose`.
+#[derive(Clone)]
+enum PortRange<T> {
+    Tcp(Vec<T>),
+    /// The flag's text, for the warning.
+    Udp(String),
+}
 
 #[derive(clap::Args)]
 #[command(override_usage = "nova run [OPTIONS] IMAGE [--] [COMMAND]...", disable_help_flag = true)]
@@ -86,10 +92,10 @@ pub(crate) struct RunArgs {
     #[command(flatten)]
     pub(super) networks: NetworkArgs,
     /// Publish a port or range, on 127.0.0.1 unless an address is given
-    #[arg(short, long, value_name = "[[IP:]HOST_PORT:]PORT", value_parser = parse_published)]
+    #[arg(short, long, value_name = "[[IP:]HOST_PORT:]PORT", value_parser = parse_publish_flag)]
     publish: Vec<PortRange<PublishedPort>>,
     /// Offer a port or range to workloads that --allow this one
-    #[arg(long, value_name = "PORT[/http|/grpc]", value_parser = parse_exposed)]
+    #[arg(long, value_name = "PORT[/http|/grpc]", value_parser = parse_expose_flag)]
     expose: Vec<PortRange<ExposedPort>>,
     /// Maximum open connections; one client can hold all but 160 [default: 4096]
     #[arg(long, value_name = "NUMBER", value_parser = nova_model::parse_max_connections)]
@@ -250,8 +256,8 @@ impl RunArgs {
             labels: self.label.iter().cloned().collect(),
             image_name: image_name.clone(),
             guest,
-            exposed: self.expose.concat(),
-            published: self.publish.concat(),
+            exposed: tcp_ports("--expose", &self.expose),
+            published: tcp_ports("--publish", &self.publish),
             max_connections: self.max_connections,
             is_dedicated: self.dedicated,
             auto_remove: self.rm,
@@ -276,6 +282,27 @@ impl HealthArgs {
 
         if spec == HealthcheckSpec::default() { None } else { Some(spec) }
     }
+}
+
+/// Returns the TCP ports of a flag, and warns of the others.
+fn tcp_ports<T: Clone>(flag: &str, ranges: &[PortRange<T>]) -> Vec<T> {
+    let mut ports = Vec::new();
+    for range in ranges {
+        match range {
+            PortRange::Tcp(range) => ports.extend_from_slice(range),
+            PortRange::Udp(text) => output::note(&format!("nova: warning: {flag} {text} {}", Ignored::InboundUdp)),
+        }
+    }
+
+    ports
+}
+
+fn parse_publish_flag(text: &str) -> Result<PortRange<PublishedPort>, SettingError> {
+    if is_udp(text) { Ok(PortRange::Udp(text.to_owned())) } else { parse_published(text).map(PortRange::Tcp) }
+}
+
+fn parse_expose_flag(text: &str) -> Result<PortRange<ExposedPort>, SettingError> {
+    if is_udp(text) { Ok(PortRange::Udp(text.to_owned())) } else { parse_exposed(text).map(PortRange::Tcp) }
 }
 
 /// Describes the validation errors of `workload` in terms of its flags or Compose keys.

@@ -13,7 +13,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use bollard_stubs::models::{
     ContainerConfig, EndpointSettings, HealthConfig, HostConfig, NetworkingConfig, RestartPolicy, RestartPolicyNameEnum,
 };
-use nova_local::compat::{self, SettingError};
+use nova_local::compat::{self, Ignored, SettingError};
 use nova_proto::container::ContainerOptions;
 use nova_proto::local::{PublishedPort, Workload};
 use nova_proto::spec::{GuestSpec, HealthcheckSpec};
@@ -58,14 +58,14 @@ impl ContainerRequest {
             image_name: config.image.clone().unwrap_or_default(),
             labels: config.labels.clone().into_iter().flatten().collect(),
             guest: guest(&config, &host, &mut warnings)?,
-            published: published_ports(&host).field("PortBindings")?,
+            published: published_ports(&host, &mut warnings).field("PortBindings")?,
             auto_remove: host.auto_remove == Some(true),
             is_offline: config.network_disabled == Some(true),
             ..Workload::default()
         };
 
         // Like an image's `EXPOSE`, this is only a declaration unless the port is published.
-        for ports in config.exposed_ports.iter().flatten().filter(|ports| !ports.ends_with("/udp")) {
+        for ports in config.exposed_ports.iter().flatten().filter(|ports| !compat::is_udp(ports)) {
             for port in compat::parse_exposed(ports).field("ExposedPorts")? {
                 workload.expose(port);
             }
@@ -165,9 +165,14 @@ fn options(config: &ContainerConfig, host: &HostConfig, warnings: &mut Vec<Strin
     Ok(options)
 }
 
-fn published_ports(host: &HostConfig) -> Result<Vec<PublishedPort>, SettingError> {
+fn published_ports(host: &HostConfig, warnings: &mut Vec<String>) -> Result<Vec<PublishedPort>, SettingError> {
     let mut ports = Vec::new();
     for (port, bindings) in host.port_bindings.iter().flatten() {
+        if compat::is_udp(port) {
+            warnings.push(format!("PortBindings {port:?} {}", Ignored::InboundUdp));
+            continue;
+        }
+
         for binding in bindings.iter().flatten() {
             let [target] = &compat::parse_exposed(port)?[..] else {
                 return Err(SettingError::Invalid(format!("{port:?} is not one port: bind each separately")));

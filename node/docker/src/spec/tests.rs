@@ -28,7 +28,7 @@ fn refuses_unenforced_settings() {
         json!({"Devices": [{"PathOnHost": "/dev/kvm"}]}),
         json!({"Binds": ["/var/run/docker.sock:/s"]}),
         json!({"Binds": ["~:/home"]}),
-        json!({"PortBindings": {"53/udp": [{}]}}),
+        json!({"PortBindings": {"53/sctp": [{}]}}),
         json!({"MaskedPaths": ["/etc"]}),
         json!({"Runtime": "runsc"}),
         json!({"SecurityOpt": ["seccomp={}"]}),
@@ -38,6 +38,14 @@ fn refuses_unenforced_settings() {
     ] {
         assert!(parse(&json!({"hostConfig": host})).is_err(), "{host}");
     }
+}
+
+#[test]
+fn skips_udp_ports() {
+    let request = parse(&json!({"HostConfig": {"PortBindings": {"53/udp": [{}], "80/tcp": [{}]}}})).unwrap();
+
+    assert!(request.workload.published.iter().map(|port| port.target).eq([80]));
+    assert!(request.warnings[0].contains("53/udp"));
 }
 
 #[test]

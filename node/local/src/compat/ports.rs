@@ -6,7 +6,12 @@ use std::ops::RangeInclusive;
 use nova_model::MAX_PORTS;
 use nova_proto::local::{ExposedPort, PublishedPort};
 
-use super::reasons::{Refusal, SettingError, invalid};
+use super::reasons::{SettingError, invalid};
+
+/// Returns whether published or exposed ports are for UDP. Callers skip those with a warning.
+pub fn is_udp(text: &str) -> bool {
+    text.split_once('/').is_some_and(|(_, protocol)| protocol.eq_ignore_ascii_case("udp"))
+}
 
 /// Parses `[[IP:]HOST_PORTS:]PORTS[/tcp]`. An absent host port is 0, and the node chooses it.
 pub fn parse_published(text: &str) -> Result<Vec<PublishedPort>, SettingError> {
@@ -65,7 +70,6 @@ fn split_protocol<'a>(text: &'a str, known: &[&str]) -> Result<(&'a str, String)
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     match protocol.to_ascii_lowercase() {
         protocol if known.contains(&protocol.as_str()) => Ok((ports, protocol)),
-        protocol if protocol == "udp" => Err(Refusal::InboundUdp.into()),
         _ => Err(invalid(format!("the protocol must be {}", known.join(" or ")))),
     }
 }

@@ -11,8 +11,6 @@ pub enum Refusal {
     Devices,
     #[error("the Docker socket would give the workload control of the host; remove the mount")]
     DockerSocket,
-    #[error("inbound UDP is not supported, because only TCP is forwarded; remove the port")]
-    InboundUdp,
     #[error("a workload cannot share a namespace with the host or another workload; remove it")]
     SharedNamespace,
     #[error("the host's /proc and /sys would expose its processes and devices; remove the mount")]
@@ -52,6 +50,8 @@ pub enum Ignored {
     Logging,
     #[error("has no effect: later mounts do not pass between the host and a workload")]
     Propagation,
+    #[error("has no effect: workloads accept only TCP")]
+    InboundUdp,
 }
 
 /// The value of a setting is malformed or refused.
