@@ -3,12 +3,17 @@
 use anyhow::ensure;
 use nova_local::home::Home;
 use nova_local::records;
-use nova_local::volume::{Volume, VolumeOwners, is_anonymous, list, remove};
+use nova_local::volume::{Volume, VolumeOwners, create, is_anonymous, list, remove};
 
 use crate::output;
 
 #[derive(clap::Subcommand)]
 pub(crate) enum VolumeCommand {
+    /// Create empty volumes, unless they exist
+    Create {
+        #[arg(required = true, value_name = "VOLUME")]
+        names: Vec<String>,
+    },
     /// List volumes
     Ls {
         /// Print a JSON array
@@ -30,6 +35,13 @@ pub(crate) enum VolumeCommand {
 
 pub(crate) fn run(home: &Home, command: &VolumeCommand) -> anyhow::Result<()> {
     match command {
+        VolumeCommand::Create { names } => {
+            for name in names {
+                create(home, name)?;
+                output::print(&format!("{name}\n"))?;
+            }
+            Ok(())
+        }
         VolumeCommand::Ls { json: true } => {
             let owners = VolumeOwners::load(home)?;
             let mut volumes = list(home)?;

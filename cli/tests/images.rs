@@ -327,7 +327,7 @@ fn explains_docker_usage_in_terms_of_flags() {
     for (args, expected) in [
         ("run --network=host app", "host networking would bypass"),
         ("compose up", "use `nova up`"),
-        ("volume create data", "`nova run -v NAME:TARGET` creates it"),
+        ("volume create ../data", "invalid volume name"),
         ("run --runtime a app", "'--runtime' found Usage:"),
         ("run --privileged app", "--privileged: privileged mode would bypass"),
         ("run --gpus all app", "--gpus: workloads cannot use the host's devices"),

@@ -205,3 +205,24 @@ fn explains_denial_of_recreated_service() {
         }
     }
 }
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn uses_created_volumes() {
+    let Some(host) = Host::enter(&uses_created_volumes).map(Host::rootless) else { return };
+    let mut db = server("db", &[]);
+    db["volumes"] = json!(["a:/a", "b:/b"]);
+    let volumes = json!({"a": {"external": true}, "b": {"external": true}});
+    let up = project(&host, "shop", &json!({"services": {"db": db}, "volumes": volumes}));
+    assert!(host.error(&up).contains("nova volume create a b"));
+
+    host.nova("volume create a b unused");
+    host.nova(&up);
+    host.script("nova exec db touch /a/kept; nova volume create a; nova exec db test -e /a/kept");
+
+    host.nova("down -v -f shop/compose.yaml");
+    assert_eq!(host.json("volume ls --json").as_array().unwrap().len(), 3);
+
+    host.nova("volume rm a b unused");
+    assert_eq!(host.json("volume ls --json"), json!([]));
+}

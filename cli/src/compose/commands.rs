@@ -279,19 +279,23 @@ fn check_before_stop(
 
 /// Checks that the external volumes in use exist, and that no other belongs to another project.
 fn check_volumes(home: &Home, project: &Project, plan: &[PlannedService]) -> anyhow::Result<()> {
+    let mut missing = Vec::new();
     for volume in project.volumes().values() {
         let name = &volume.name;
+        let is_used = plan.iter().flat_map(|planned| planned.service.volume_names()).any(|used| used == name);
+
         if !volume.is_external {
             project.volume_owners.check(name, &project.name)?;
-        } else if plan.iter().flat_map(|planned| planned.service.volume_names()).any(|used| used == name) {
-            ensure!(
-                volume::exists(home, name)?,
-                "the external volume {name} does not exist: remove `external`, or create it with `nova run --rm -v \
-                 {name}:PATH IMAGE true`"
-            );
+        } else if is_used && !volume::exists(home, name)? {
+            missing.push(name.clone());
         }
     }
 
+    ensure!(
+        missing.is_empty(),
+        "external volumes are missing: remove `external`, or run\n  nova volume create {}",
+        missing.join(" ")
+    );
     Ok(())
 }
 

@@ -1,5 +1,6 @@
 //! Volumes. The node agent creates a volume on first use: `NAME.ext4` for a microVM, or `NAME/` for containers
-//! and for microVMs that share it. A volume never changes its kind.
+//! and for microVMs that share it. A volume never changes its kind. Until that use, a volume of `nova volume create`
+//! is an empty file in `declared-volumes/`.
 //!
 //! `volumes.json` holds the project of each volume that a service created. It outlives the service's workload, so a
 //! replacement finds the anonymous volumes even if an earlier attempt to create it failed.
@@ -9,7 +10,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
-use anyhow::{bail, ensure};
+use anyhow::{Context, bail, ensure};
 use nova_agent::guest::sharing_remedy;
 use nova_images::store::Image;
 use nova_model::spec::MountSpec;
@@ -17,12 +18,13 @@ use nova_proto::local::{Notes, Ownership, POD_UID_BYTES, Workload};
 use nova_proto::spec::Runtime;
 use serde::{Deserialize, Serialize};
 
-use crate::home::{Home, StateLock};
+use crate::home::{Home, StateLock, create_private_dir, write_private};
 use crate::projects::ProjectDirs;
 use crate::{hints, records, trash};
 
 const DISK_SUFFIX: &str = ".ext4";
 const ANONYMOUS_PREFIX: &str = "anonymous-";
+const DECLARED_DIR: &str = "declared-volumes";
 const RECORD: &str = "volumes.json";
 /// The runtime's own mounts. Images for systemd declare a `VOLUME` in one.
 const KERNEL_DIRS: [&str; 3] = ["/proc", "/sys", "/dev"];
@@ -32,7 +34,7 @@ const KERNEL_DIRS: [&str; 3] = ["/proc", "/sys", "/dev"];
 pub struct Volume {
     pub name: String,
     pub path: PathBuf,
-    /// The space that a disk occupies on the host. `None` for a directory.
+    /// The space that a disk occupies on the host. `None` for a directory, and before the first use.
     pub size_bytes: Option<u64>,
     pub used_by: Vec<String>,
     pub project: Option<String>,
@@ -85,7 +87,8 @@ impl VolumeOwners {
 
     /// Fails if the volume [is foreign](Self::is_foreign).
     pub fn check(&self, volume: &str, project: &str) -> anyhow::Result<()> {
-        let owner = self.project(volume).map_or("`nova run`".to_owned(), |owner| format!("project {owner}"));
+        let owner =
+            self.project(volume).map_or("`nova run` or `nova volume`".to_owned(), |owner| format!("project {owner}"));
         ensure!(
             !self.is_foreign(volume, project),
             "volume {volume} belongs to {owner}: change its `name`, or share it with `external: true`"
@@ -122,6 +125,24 @@ impl VolumeOwners {
         let owned: BTreeMap<_, _> = self.0.iter().filter(|(_, owner)| owner.is_some()).collect();
         home.write_json(lock, RECORD, &owned)
     }
+}
+
+/// Creates a volume that belongs to no project, unless it exists. Its first workload determines its kind.
+pub fn create(home: &Home, name: &str) -> anyhow::Result<()> {
+    nova_model::parse_volume_name(name).with_context(|| format!("invalid volume name {name:?}"))?;
+
+    let lock = home.lock()?;
+    if exists(home, name)? {
+        return Ok(());
+    }
+
+    // This drops the owner of any deleted volume that had the same name.
+    VolumeOwners::load(home)?.save(home, &lock)?;
+
+    let dir = home.join(DECLARED_DIR);
+    create_private_dir(&dir)?;
+    write_private(&dir.join(name), b"")?;
+    Ok(())
 }
 
 pub fn exists(home: &Home, name: &str) -> anyhow::Result<bool> {
@@ -164,6 +185,7 @@ pub fn remove(home: &Home, name: &str) -> anyhow::Result<bool> {
     }
 
     let trashed = trash::put(home, &volume.path)?;
+    trash::remove_tree(&home.join(DECLARED_DIR).join(name))?;
     drop(lock);
 
     trash::delete(trashed)?;
@@ -347,17 +369,31 @@ pub fn list(home: &Home) -> anyhow::Result<Vec<Volume>> {
 
         let name = if metadata.is_dir() { Some(file_name.as_str()) } else { file_name.strip_suffix(DISK_SUFFIX) };
         let Some(name) = name.filter(|name| !name.starts_with('.')) else { continue };
-        let mounts_it = |workload: &&Workload| workload.guest.mounts.iter().any(|m| m.volume.as_deref() == Some(name));
 
         volumes.push(Volume {
             name: name.to_owned(),
             path: entry.path(),
             project: None,
             size_bytes: metadata.is_file().then(|| metadata.blocks() * 512),
-            used_by: workloads.iter().filter(mounts_it).map(|workload| workload.name.clone()).collect(),
+            used_by: users(&workloads, name),
         });
+    }
+
+    for entry in fs::read_dir(home.join(DECLARED_DIR)).into_iter().flatten() {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+
+        if !name.starts_with('.') && volumes.iter().all(|volume| volume.name != name) {
+            let used_by = users(&workloads, &name);
+            volumes.push(Volume { name, path: entry.path(), project: None, size_bytes: None, used_by });
+        }
     }
 
     volumes.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(volumes)
+}
+
+fn users(workloads: &[Workload], volume: &str) -> Vec<String> {
+    let users = workloads.iter().filter(|workload| mounts_of(workload, volume).next().is_some());
+    users.map(|workload| workload.name.clone()).collect()
 }
