@@ -9,6 +9,7 @@ use rustix::process::{Resource, Rlimit, setrlimit};
 use serde_json::{Value, json};
 
 use crate::common::{Host, TIMEOUT};
+use crate::terminal::Background;
 
 /// Returns a service that answers HTTP requests with `text`.
 fn server(text: &str, allow: &[&str]) -> Value {
@@ -225,4 +226,24 @@ fn uses_created_volumes() {
 
     host.nova("volume rm a b unused");
     assert_eq!(host.json("volume ls --json"), json!([]));
+}
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn serializes_concurrent_ups() {
+    let Some(host) = Host::enter(&serializes_concurrent_ups).map(Host::rootless) else { return };
+    let mut db = server("db", &[]);
+    db["command"] = json!("sh -c 'echo booted; sleep 9999'");
+    let mut web = server("web", &["db"]);
+    web["depends_on"] = json!({"db": {"condition": "service_healthy"}});
+    let up = project(&host, "shop", &json!({"services": {"db": db, "web": web}}));
+
+    let foreground = Background::spawn(host.command(&up.replace("--wait", "")));
+    foreground.expect("| booted");
+    let mut second = Background::spawn(host.command(&up));
+    second.expect("waiting for another `nova up`");
+
+    host.nova("exec db touch /ready");
+    assert_eq!(second.wait(), Some(0));
+    second.expect("web: running");
 }

@@ -138,6 +138,7 @@ pub(crate) fn up(home: &Home, args: &UpArgs) -> anyhow::Result<()> {
         }
     }
 
+    let lock = ownership::ProjectLock::acquire(home, &project)?;
     check_before_pull(home, &project, &plan)?;
     let images = images::obtain(home, &project.name, &mut plan, args.build)?;
     let with_healthcheck = apply_images(&mut plan, &images)?;
@@ -155,11 +156,11 @@ pub(crate) fn up(home: &Home, args: &UpArgs) -> anyhow::Result<()> {
     }
 
     if !args.detach && !args.wait {
-        return Runner::run_in_foreground(home, plan);
+        return Runner::run_in_foreground(home, plan, lock);
     }
 
     let mut runner = Runner::detached(home);
-    runner.start(plan)?;
+    runner.start(plan, lock)?;
     if args.wait {
         runner.wait_until_ready(&with_healthcheck)?;
     }

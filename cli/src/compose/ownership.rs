@@ -1,6 +1,8 @@
 //! Keeps a project from using or deleting the workloads and volumes of another.
 
-use anyhow::ensure;
+use std::fs::{self, File};
+
+use anyhow::{Context, ensure};
 use nova_local::home::Home;
 use nova_local::projects::ProjectDirs;
 use nova_local::records;
@@ -10,6 +12,29 @@ use nova_proto::local::{Destination, Workload};
 use super::mounts::Volumes;
 use super::project::Project;
 use crate::output;
+
+/// The exclusive right to create and replace the services of a project.
+pub(super) struct ProjectLock {
+    _file: File,
+}
+
+impl ProjectLock {
+    /// Waits until no other `nova up` is starting the project.
+    pub(super) fn acquire(home: &Home, project: &Project) -> anyhow::Result<Self> {
+        let dir = home.join("node/project-locks");
+        let path = dir.join(&project.name);
+        let context = || format!("failed to lock {}", path.display());
+
+        fs::create_dir_all(&dir).with_context(context)?;
+        let file = File::create(&path).with_context(context)?;
+
+        if file.try_lock().is_err() {
+            output::note(&format!("nova: waiting for another `nova up` of {}", project.name));
+            file.lock().with_context(context)?;
+        }
+        Ok(Self { _file: file })
+    }
+}
 
 /// Fails if the project's name is in use by another directory, unless the user chose it on the command line.
 pub(super) fn check_name(home: &Home, project: &Project) -> anyhow::Result<()> {

@@ -12,6 +12,7 @@ use nova_local::{records, volume};
 use nova_proto::local::{State, Workload, WorkloadStatus};
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::ownership::ProjectLock;
 use super::project::PlannedService;
 use super::service::Condition;
 use super::sharing;
@@ -55,13 +56,17 @@ impl<'a> Runner<'a> {
     }
 
     /// Starts the services and prints their output until all have exited, or until a signal stops them.
-    pub(super) fn run_in_foreground(home: &'a Home, plan: Vec<PlannedService>) -> anyhow::Result<()> {
+    pub(super) fn run_in_foreground(
+        home: &'a Home,
+        plan: Vec<PlannedService>,
+        lock: ProjectLock,
+    ) -> anyhow::Result<()> {
         watch_signals().context("failed to install signal handlers")?;
 
         let prefix_width = plan.iter().map(|planned| planned.draft.workload.short_name().len()).max();
         let mut runner = Self { prefix_width, ..Self::detached(home) };
 
-        let mut result = runner.start(plan);
+        let mut result = runner.start(plan, lock);
         if result.is_ok() {
             result = runner.follow();
         }
@@ -78,8 +83,8 @@ impl<'a> Runner<'a> {
         result
     }
 
-    /// Returns once all services have started.
-    pub(super) fn start(&mut self, plan: Vec<PlannedService>) -> anyhow::Result<()> {
+    /// Returns, and unlocks the project, once all services have started.
+    pub(super) fn start(&mut self, plan: Vec<PlannedService>, _lock: ProjectLock) -> anyhow::Result<()> {
         for planned in plan {
             let key = planned.service.key.clone();
             self.start_service(planned).with_context(|| format!("failed to start service {key}"))?;
