@@ -32,6 +32,7 @@ fn refuses_emulation_without_opt_in() {
         }
     }
     assert_eq!(host.nova("ps --all --quiet"), "");
+    assert_eq!(host.json("images --json"), serde_json::json!([]), "the check precedes the pull");
 
     // KVM fails between the command's check and the boot, as it may before any restart.
     fs::write("/mnt/user/works", "").unwrap();

@@ -251,6 +251,16 @@ fn check_before_pull(home: &Home, project: &Project, plan: &[PlannedService]) ->
         secret::check_files(workload, &others)?;
         others.push(workload);
     }
+
+    // Whether the other services will be recreated depends on their images.
+    for planned in plan {
+        let workload = &planned.draft.workload;
+        let may_be_reused = existing.iter().any(|it| planned.owns(it) && it.image_name == workload.image_name);
+        if !may_be_reused {
+            emulation::check(home, workload)?;
+        }
+    }
+
     Ok(())
 }
 

@@ -203,12 +203,12 @@ pub(crate) fn create(
     check_tools(&workload)?;
     limits::check(home, &workload)?;
     volume::check_sharing(home, &workload)?;
+    emulation::check(home, &workload)?;
 
     let image = image::ensure(home, &shared, &workload.image_name, pull)?;
     workload.guest.image = Some(image.id.to_string());
     apply_image(&mut workload, &image)?;
 
-    emulation::check(home, &workload)?;
     create_host_paths(&workload.guest.mounts)?;
 
     let mut secret_values = BTreeMap::new();
