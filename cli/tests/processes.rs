@@ -60,3 +60,16 @@ fn null_mount_hides_file() {
     assert_eq!(host.nova(&format!("{CONTAINER} -v .:/src -v /dev/null:/src/.env {image} sh -ec '{script}'")), "");
     assert_eq!(host.script("cat .env"), "secret");
 }
+
+#[test]
+#[ignore = "nova: needs root and the tools of nova"]
+fn null_mount_skips_missing_file() {
+    let Some(host) = Host::enter(&null_mount_skips_missing_file).map(Host::rootless) else { return };
+    let image = busybox().write(&host.dir().join("busybox"));
+
+    for mode in ["ro", "rw"] {
+        let mounts = format!("-v .:/src:{mode} -v /dev/null:/src/.env -v /dev/null:/app.log");
+        host.nova(&format!("{CONTAINER} {mounts} {image} test -c /app.log"));
+        assert!(!host.dir().join(".env").exists());
+    }
+}

@@ -257,6 +257,7 @@ fn guest_dirs(config: &GuestConfig) -> io::Result<Vec<(&Path, bool)>> {
 /// target, the last in the configuration applies.
 fn mount_parents_first(root: &RootDir, mut pending: Vec<PendingMount<'_>>) -> Result<(), ProcessError> {
     let mut mounted = BTreeMap::<PathBuf, usize>::new();
+    let mut shares = Vec::new();
     while !pending.is_empty() {
         // Each mount can add or hide symlinks.
         let lookups: Vec<_> = pending.iter().map(|next| root.trace(&next.mount.target)).collect();
@@ -268,6 +269,12 @@ fn mount_parents_first(root: &RootDir, mut pending: Vec<PendingMount<'_>>) -> Re
             continue;
         }
 
+        // There is nothing to hide, and the mount point would be a new file on the host.
+        let is_in_share = shares.iter().any(|share| real.starts_with(share));
+        if mount.source == MountSource::Null && is_in_share && is_missing(root, &mount.target) {
+            continue;
+        }
+
         mount_in_root(root, &source, &mount.target, mount.read_only).map_err(mount_error(&mount.target))?;
         if let Some(hidden) = mounted.keys().find(|other| *other != real && other.starts_with(real)) {
             let message = format!("a symlink makes it hide the mount at {hidden:?}; choose another target");
@@ -275,9 +282,16 @@ fn mount_parents_first(root: &RootDir, mut pending: Vec<PendingMount<'_>>) -> Re
         }
 
         mounted.insert(real.clone(), index);
+        if matches!(mount.source, MountSource::Bind { .. }) {
+            shares.push(real.clone());
+        }
     }
 
     Ok(())
+}
+
+fn is_missing(root: &RootDir, path: &Path) -> bool {
+    root.open(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
 
 fn crosses_other_target(lookup: &Lookup, all: &[Lookup]) -> bool {
