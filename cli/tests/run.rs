@@ -321,3 +321,18 @@ fn check_demo(demo: &mut Command) {
     assert!(output.contains("$ nova allow") && output.lines().count() < 60, "{output}");
     assert!(output.lines().all(|line| line.len() <= 80), "{output}");
 }
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn words_denials_for_local_user() {
+    let Some(host) = Host::enter(&words_denials_for_local_user).map(Host::rootless) else { return };
+    let request = r"GET /other HTTP/1.1\r\nHost: api.example.com\r\nConnection: close\r\n\r\n";
+    let script = format!(r#"nc api.example.com 80 -e sh -c 'printf "{request}"; cat >&2'"#);
+
+    let response = host.try_nova(&format!("{RUN} --allow http://api.example.com/v1 {} {script}", image(&host))).stderr;
+    assert!(response.contains(r#""explain":"nova why "#), "{response}");
+
+    for text in ["policy owner", "--namespace", "nova-supervisor"] {
+        assert!(!response.contains(text), "{response}");
+    }
+}

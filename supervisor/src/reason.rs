@@ -352,15 +352,15 @@ impl PublicReason {
             Self::Malformed => "the request is malformed or ambiguous and was not forwarded",
             Self::EscapedSlash => {
                 "the path has an escaped slash (%2F), which no rule for this call accepts; send it \
-                 unescaped, or ask the policy owner for a rule with encoded_slash"
+                 unescaped, or allow it in a rule with encoded_slash"
             }
             Self::EscapedPercent => {
                 "the path has an escaped percent sign before two hex digits (%25XX), which no rule for this \
-                 call accepts; escape it once, or ask the policy owner for a rule with encoded_percent"
+                 call accepts; escape it once, or allow it in a rule with encoded_percent"
             }
             Self::EmptySegment => {
                 "the path has an empty segment (//), which no rule for this call accepts; remove the extra \
-                 slash, or ask the policy owner for a rule with empty_segments"
+                 slash, or allow it in a rule with empty_segments"
             }
             Self::NoDestination => {
                 "the request's host is missing or does not match the connection's destination; set Host (in \

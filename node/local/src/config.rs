@@ -169,6 +169,7 @@ fn supervisor(home: &Home, allocation: &Allocation, dedicated: Option<&str>) -> 
         "files": files(),
         "sandbox": sandbox(),
     });
+    config["node"]["local"] = json!(true);
     config["node"]["run_dir"] = json!(node("shared/run"));
     config
 }

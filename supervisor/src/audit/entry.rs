@@ -85,6 +85,11 @@ impl Entry {
         self.may_report_refusal
     }
 
+    /// Returns whether the record goes to the log of a `nova run` node.
+    pub(crate) fn is_on_local_node(&self) -> bool {
+        self.sink.is_local_node
+    }
+
     /// Returns the debug span in which to do the work that this record describes.
     pub fn span(&self) -> Span {
         self.span.get()

@@ -39,6 +39,7 @@ pub struct AuditSink {
     budgets: Arc<AuditBudgets>,
     summaries: Arc<Mutex<Summaries>>,
     pub(super) counters: Arc<TrafficCounters>,
+    pub(super) is_local_node: bool,
 }
 
 /// The suppressed record counts of all threads.
@@ -70,7 +71,15 @@ impl AuditSink {
         let summaries = Arc::new(Mutex::new(Summaries { pending: Vec::new(), last_written: Instant::now() }));
         let required = config.required;
         let counters = Arc::default();
-        Ok(Arc::new(Self { log, required, denials_per_second, budgets, summaries, counters }))
+        Ok(Arc::new(Self {
+            log,
+            required,
+            denials_per_second,
+            budgets,
+            summaries,
+            counters,
+            is_local_node: node.is_local,
+        }))
     }
 
     /// Returns whether new requests may be allowed: either the log is writable, or `[audit] required` is off.

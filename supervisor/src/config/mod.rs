@@ -105,6 +105,8 @@ pub struct NodeConfig {
     pub workers: usize,
     /// The UID and GID to switch to. Requires starting as root.
     pub run_as: Option<(u32, u32)>,
+    /// Whether this is the node of `nova run`, whose user owns the policy. Changes only the text of error responses.
+    pub is_local: bool,
 }
 
 /// The `[endpoints]` section, which has exactly one of `control` and `file`.

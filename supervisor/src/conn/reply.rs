@@ -19,6 +19,9 @@ pub(crate) const DECISION_ID: &str = "x-nova-decision-id";
 /// The ASCII bytes that are percent-encoded in a `grpc-message` value.
 const GRPC_MESSAGE_ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
+/// The detail of a denial on a local node, where there is no policy owner to ask.
+const LOCAL_DENIAL: &str = "no rule grants this call; on the host, pass the decision id to nova allow";
+
 #[derive(Serialize)]
 struct ProblemDetails<'a> {
     r#type: &'static str,
@@ -152,7 +155,9 @@ impl ProblemDetails<'_> {
 
 /// Returns the specific validation error, if there is one, or else the generic description of the reason.
 fn detail<'a>(record: &'a Entry, public: PublicReason, call: Option<&str>) -> &'a str {
+    let is_denial = matches!(public, PublicReason::Denied | PublicReason::CalleeDenied);
     match record.fault_text() {
+        "" if is_denial && call.is_some() && record.is_on_local_node() => LOCAL_DENIAL,
         "" if call.is_some() => public.guest_message(),
         "" => public.message(),
         message => message,
@@ -170,9 +175,18 @@ fn problem_body(record: &mut Entry, public: PublicReason, call: Option<&str>) ->
         message: (public == PublicReason::TooLarge).then(|| public.message()),
         decision_id: id,
         call,
-        explain: call.map(|_| format!("nova why {id} (add --namespace on Kubernetes), or nova-supervisor replay {id}")),
+        explain: call.map(|_| explain_command(record)),
     };
     problem.to_json()
+}
+
+fn explain_command(record: &Entry) -> String {
+    let id = record.reported_id();
+    if record.is_on_local_node() {
+        format!("nova why {id}")
+    } else {
+        format!("nova why {id} (add --namespace on Kubernetes), or nova-supervisor replay {id}")
+    }
 }
 
 fn problem_response(record: &mut Entry, public: PublicReason, call: Option<&str>) -> Response<ResponseBody> {

@@ -32,6 +32,7 @@ pub(crate) fn new_decider(node: &BundleFixture, file: &Path) -> (Decider, Arc<Au
         slot: 0,
         workers: 1,
         run_as: None,
+        is_local: false,
     };
 
     let sink = AuditSink::open(&audit, &config).unwrap();

@@ -207,7 +207,7 @@ impl Node {
 
         if record.boot.is_some() || !record.processes.is_empty() {
             guest.stop().await;
-            self.record_abandoned(&record, &reason);
+            self.record_abandoned(&record);
             self.history.record(&pod_uid, record.generation, Step::GuestStopped, format!("not adopted: {reason}"));
             self.children.on_guest_exit(&pod_uid);
 
@@ -238,7 +238,7 @@ impl Node {
 
     /// Records the outcome of a boot that ended while no agent ran, or has just been stopped. A container that never
     /// started simply boots again.
-    fn record_abandoned(&self, record: &PodRecord, reason: &str) {
+    fn record_abandoned(&self, record: &PodRecord) {
         let booted = record.boot.as_ref().map(|boot| &boot.placement);
         let placement = booted.or(record.placed.as_ref().map(|placed| &placed.placement));
         let Some(placement) = placement.and_then(|placement| Placement::deserialize(placement).ok()) else { return };
@@ -248,7 +248,7 @@ impl Node {
             None => booted.is_some(),
         };
         if record.ended.is_none() && has_run {
-            let outcome = self.outcome(&placement, &format!("the guest did not outlast the agent's restart: {reason}"));
+            let outcome = self.outcome(&placement, "stopped when the host or the node went down");
             let was_drained = record.placed.as_ref().is_some_and(|placed| placed.is_drained);
             // A bare app that the previous agent was stopping has not ended by itself.
             let was_stopping = record.boot.as_ref().is_some_and(|boot| boot.published_state == State::Draining as i32);

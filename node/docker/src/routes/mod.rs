@@ -154,7 +154,7 @@ fn not_implemented(method: &Method, path: &str) -> ApiError {
         "load" => "run `nova load`, and pass the image to `nova serve --image`",
         "session" | "grpc" => "set DOCKER_BUILDKIT=0 to build without BuildKit",
         "auth" => "pass the registry to `nova serve --login`",
-        _ => "`nova serve --help` lists what it supports",
+        _ => "docs/reference/local/docker-api.md lists the supported endpoints",
     };
     ApiError::new(StatusCode::NOT_IMPLEMENTED, format!("nova does not implement {method} {path}: {remedy}"))
 }

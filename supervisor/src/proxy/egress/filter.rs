@@ -12,9 +12,9 @@ use crate::credentials::{CredentialFilter, CredentialLocation};
 use crate::reason::Reason;
 
 const GET_BODY_MESSAGE: &str = "a GET or HEAD request to this host cannot have a body; for nova run, grant the request \
-    with --allow instead of a preset; otherwise ask the policy owner to remove `get_body: deny`";
+    with --allow instead of a preset; otherwise remove `get_body: deny` from the rule";
 const APP_CREDENTIAL_REMEDY: &str = "send only the secret's placeholder; to accept other credentials, append \
-    ,app_credentials=allow to --secret, or ask the policy owner for `app_credentials: allow`";
+    ,app_credentials=allow to --secret, or set `app_credentials: allow` in the rule";
 
 /// The reason why a rule does not apply to a request that it matches.
 pub(super) enum Refusal {
