@@ -35,7 +35,7 @@ mod volume;
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use nova_local::disk::Resource;
 use nova_local::home::Home;
 use nova_local::host;
@@ -160,7 +160,7 @@ fn main() -> ExitCode {
     // Secrets and keys pass through buffers that are not otherwise zeroed.
     nova_alloc::enable_wipe_on_free();
 
-    let command = Cli::try_parse().unwrap_or_else(|error| usage::exit(error)).command;
+    let command = parse_args().unwrap_or_else(|error| usage::exit(error)).command;
     let failure = match &command {
         Command::Run(_) | Command::Exec(_) | Command::Attach(_) => EXIT_NOT_RUN,
         Command::Start(args) if args.is_attached() => EXIT_NOT_RUN,
@@ -174,6 +174,11 @@ fn main() -> ExitCode {
             ExitCode::from(failure)
         }
     }
+}
+
+fn parse_args() -> Result<Cli, clap::Error> {
+    let matches = usage::group_commands(Cli::command()).try_get_matches()?;
+    Cli::from_arg_matches(&matches)
 }
 
 fn execute(command: Command) -> anyhow::Result<ExitCode> {

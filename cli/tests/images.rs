@@ -326,6 +326,8 @@ fn explains_docker_usage_in_terms_of_flags() {
     let cache = Cache::new();
     for (args, expected) in [
         ("run --network=host app", "host networking would bypass"),
+        ("image ls", "use `nova images`"),
+        ("ps --label x", "unexpected argument"),
         ("compose up", "use `nova up`"),
         ("volume create ../data", "invalid volume name"),
         ("run --runtime a app", "'--runtime' found Usage:"),

@@ -22,8 +22,8 @@ use serde_json::{Value, json};
 pub(crate) use self::preset::Preset;
 use crate::{network, output, secret};
 
-const EXAMPLES: &str = "Examples:
-  --allow db:5432
+const GRANT_SYNTAX: &str = "[METHOD[,METHOD] ][SCHEME://]DESTINATION[:PORT][/PATH][ OPTION]...";
+const EXAMPLES: &str = "  --allow db:5432
   --allow example.com
   --allow 'GET,POST https://api.example.com/v1/**'
   --allow 'git.corp.example:22 addresses=10.1.0.0/16'
@@ -99,6 +99,14 @@ impl SettingNames {
     }
 }
 
+/// Returns the sections of `nova run --help` on grants and presets.
+pub(crate) fn help() -> String {
+    let names = preset::BUILT_IN.map(|(name, _)| name).join(", ");
+    let presets = textwrap::fill(&names, output::wrap_options().initial_indent("  ").subsequent_indent("  "));
+
+    format!("Grants:\n  {GRANT_SYNTAX}\n\n{EXAMPLES}\n\nPresets:\n{presets}")
+}
+
 impl RuleArgs {
     /// Sets the grants, secrets and placeholder variables of a new workload, whose name and pod UID are set.
     pub(crate) fn configure(&self, workload: &mut Workload, shared: &SharedPaths) -> anyhow::Result<SecretValues> {
@@ -151,7 +159,7 @@ pub(crate) fn export(home: &Home, args: &ExportArgs) -> anyhow::Result<()> {
 
 /// Like [`parse_grant`], with an error that names the `setting` and has examples.
 fn parse_allow(setting: &str, text: &str) -> anyhow::Result<Grant> {
-    parse_grant(text).map_err(|error| anyhow!("invalid {setting} {text:?}: {error:#}\n{EXAMPLES}"))
+    parse_grant(text).map_err(|error| anyhow!("invalid {setting} {text:?}: {error:#}\nExamples:\n{EXAMPLES}"))
 }
 
 pub(crate) fn parse_grant(text: &str) -> anyhow::Result<Grant> {

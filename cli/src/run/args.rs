@@ -17,8 +17,16 @@ use super::networks::{ContainerName, NetworkArgs, parse_name};
 use super::settings::SettingArgs;
 use crate::image::{PullPolicy, parse_platform};
 use crate::repo::RepoArg;
-use crate::rules::RuleArgs;
+use crate::rules::{self, RuleArgs};
 use crate::{node, output, terminal};
+
+const EXAMPLES: &str = "Examples:
+  nova run --rm -it debian:12 bash
+  nova run --rm --preset pypi python:3.13 pip install requests
+  nova run -it --name fix --repo . --preset npm node:22 bash
+  nova run -d --name web -p 8080:80 --allow api.example.com nginx
+
+For more on --allow, --preset and --secret, run `nova help run`.";
 
 /// Fields of a pod spec, each with the flag and the Compose key that set it.
 const FIELD_NAMES: &[(&[&str], &str, &str)] = &[
@@ -55,6 +63,7 @@ enum PortRange<T> {
 
 #[derive(clap::Args)]
 #[command(override_usage = "nova run [OPTIONS] IMAGE [--] [COMMAND]...", disable_help_flag = true)]
+#[command(after_help = format!("{}\n\n{EXAMPLES}", rules::help()))]
 pub(crate) struct RunArgs {
     /// The image (a registry name, oci:DIR or an archive), then the command
     #[arg(required = true, trailing_var_arg = true, value_name = "IMAGE")]
@@ -356,6 +365,20 @@ pub(crate) fn parse_isolation(text: &str) -> Result<Runtime, &'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn help_has_valid_examples() {
+        let mut command = <RunArgs as clap::Args>::augment_args(clap::Command::new("run"));
+        let help = command.render_help().to_string();
+        assert!(help.contains("DESTINATION[:PORT]") && help.contains("rubygems"), "{help}");
+
+        let examples: Vec<_> = help.lines().filter_map(|line| line.strip_prefix("  nova ")).collect();
+        assert!(!examples.is_empty());
+
+        for example in examples {
+            command.try_get_matches_from_mut(example.split(' ')).unwrap();
+        }
+    }
 
     #[test]
     fn attaches_labels() {

@@ -22,16 +22,24 @@ pub(super) fn describe(dir: &Path, program: &str, subcommand: &[&str]) -> anyhow
 }
 
 fn subcommands(help: &str) -> impl Iterator<Item = &str> {
-    let list = help.lines().skip_while(|line| *line != "Commands:").skip(1).take_while(|line| !line.is_empty());
+    let sections = help.split("\n\n").filter_map(|section| section.split_once('\n'));
+    let groups = sections.filter(|(heading, _)| *heading == "Commands:" || heading.ends_with(" commands:"));
+    let list = groups.flat_map(|(_, entries)| entries.lines());
 
     // A wrapped description is indented further, so its first word is empty.
-    let names = list.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+    let names = list.filter_map(|line| line.strip_prefix("  ")?.split([' ', ',']).next());
     names.filter(|name| !["", "help"].contains(name))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn lists_grouped_subcommands() {
+        let help = "Common commands:\n  run  Run\n\nImage commands:\n  pull, load  Pull\n\nOptions:\n  -h  Help\n";
+        assert_eq!(Vec::from_iter(subcommands(help)), ["run", "pull"]);
+    }
 
     #[test]
     fn lists_only_subcommands() {
