@@ -1,63 +1,130 @@
-//! Runs the commands of docs/local/agents.md as an ordinary user, with Codex from npm and aider from PyPI.
+//! Runs every block of docs/local/agents.md as an ordinary user, with Codex from npm and aider from PyPI.
+//!
+//! The images `node:22` and `python:3.12` are stand-ins with the host's programs, and the servers are simulated.
 
 use std::fs;
+use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use nova_testkit::oci::{Image, Layer, busybox};
-use nova_testkit::programs::{package_dir, try_run};
-use nova_testkit::workspace_root;
+use nova_testkit::programs::{installed, package_dir, try_run};
+use nova_testkit::{wait_until_within, workspace_root};
+use serde_json::{Value, json};
 
-use crate::common::{Host, mount};
+use crate::common::{Host, TIMEOUT, mount};
 use crate::tutorial::load;
 
 const API_KEY: &str = "made-up-api-key";
-const CODEX_DIR: &str = "node_modules/@openai/codex-linux-x64/vendor/x86_64-unknown-linux-musl";
-/// Runs aider in a container, with its packages and Python from the host. Under emulation, its imports take minutes.
-const PRELUDE: &str = r#"cd ~/project
+/// Under emulation, npm takes minutes to unpack Codex.
+const BLOCK_TIMEOUT: Duration = Duration::from_secs(1500);
+/// Follows the guide's advice for a host without KVM. The stand-in for `python:3.12` also needs the host's files.
+const WITHOUT_KVM: &str = r#"
 nova() {
     case $* in
-    run*aider*)
+    run*python:3.12*)
         shift
         command nova run --isolation container -v /mnt/aider:/aider:ro -v /usr/bin:/usr/bin:ro \
             -v /usr/lib:/usr/lib:ro -v /etc/alternatives:/etc/alternatives:ro "$@" ;;
+    run*) shift; command nova run --isolation container "$@" ;;
     *) command nova "$@" ;;
     esac
 }
 "#;
 
 #[test]
-#[ignore = "agents: needs root, QEMU, crun, Git, Codex and aider"]
-fn agents_guide_runs() {
-    let Some(host) = Host::enter(&agents_guide_runs).map(Host::rootless) else { return };
-    install_servers(&host);
-    load(&host, "codex:latest", &codex_image());
-    load(&host, "aider:latest", &aider_image());
-    create_project(&host);
+#[ignore = "agents: needs root, QEMU, Git, npm and Codex"]
+fn agents_guide_runs_in_microvm() {
+    let Some(host) = Host::enter(&agents_guide_runs_in_microvm).map(Host::rootless) else { return };
+    set_up(&host);
 
-    let page = fs::read_to_string(workspace_root().join("docs/local/agents.md")).unwrap();
-    for script in page.split("```").skip(1).step_by(2).filter_map(|block| block.strip_prefix("sh\n")) {
-        shell(&host, script);
+    let [task, _, review, merge, ..] = &blocks()[..] else { panic!("the guide has too few blocks") };
+    shell(&host, task);
+    assert!(shell(&host, review).contains("+noted"));
+    shell(&host, merge);
+
+    assert_eq!(shell(&host, "cat NOTES.md"), "noted\n");
+    assert_key_was_injected(&host);
+}
+
+#[test]
+#[ignore = "agents: needs root, crun, Git, tmux, npm, Codex and aider"]
+fn agents_guide_runs_without_kvm() {
+    let Some(host) = Host::enter(&agents_guide_runs_without_kvm).map(Host::rootless) else { return };
+    set_up(&host);
+    load(&host, "python:3.12", &python_image());
+
+    let [_, task, review, merge, chat, attach, restart, others @ ..] = &blocks()[..] else {
+        panic!("the guide has too few blocks")
+    };
+    for block in [task, review, merge] {
+        shell(&host, block);
     }
+    assert_eq!(shell(&host, "cat NOTES.md"), "noted\nunsandboxed\n");
 
-    assert_eq!(shell(&host, "cat NOTES.md README.md"), "noted\nempty\n");
-    assert_eq!(shell(&host, "git show nova/more:NOTES.md nova/docs:README.md"), "noted\nnoted\ndescribed\n");
+    open_codex_and_hang_up(&host, "run", chat);
+    open_codex_and_hang_up(&host, "attach", attach);
+    host.nova("stop chat");
+    open_codex_and_hang_up(&host, "start", restart);
 
-    let login = host.nova("run --rm -v codex-home:/home codex cat /home/auth.json");
+    let login = host.nova("exec chat cat /root/.codex/auth.json");
     assert!(login.contains("nova_credential_openai-api-key") && !login.contains(API_KEY), "{login}");
 
-    for request in host.requests().iter().filter(|request| request["headers"]["host"] == "api.openai.com") {
-        assert_eq!(request["headers"]["authorization"], format!("Bearer {API_KEY}"));
+    for block in others {
+        shell(&host, &format!("{WITHOUT_KVM}{block}"));
     }
+    assert_eq!(shell(&host, "cat README.md; git show nova/docs:README.md"), "empty\ndescribed\n");
+    assert_key_was_injected(&host);
+}
+
+fn set_up(host: &Host) {
+    install_servers(host);
+    publish_codex(&host.internet_dir().join("www"));
+    load(host, "node:22", &node_image());
+    create_project(host);
+}
+
+/// Returns the guide's code blocks, all of which must be scripts.
+fn blocks() -> Vec<String> {
+    let page = fs::read_to_string(workspace_root().join("docs/local/agents.md")).unwrap();
+    let blocks = page.split("```").skip(1).step_by(2);
+    blocks.map(|block| block.strip_prefix("sh\n").expect(block).to_owned()).collect()
 }
 
 fn shell(host: &Host, script: &str) -> String {
     let mut command = host.program("/bin/bash");
-    command.args(["-ec", &format!("{PRELUDE}{script}")]).env("OPENAI_API_KEY", API_KEY);
+    command.args(["-ec", script]).current_dir("/mnt/user/project").env("OPENAI_API_KEY", API_KEY);
 
-    let output = host.output(&mut command);
+    let output = host.output_within(BLOCK_TIMEOUT, &mut command);
     println!("$ {script}{}{}", output.stdout, output.stderr);
     assert_eq!(output.code, Some(0));
     output.stdout
+}
+
+/// Runs a block in a new terminal, and closes that once Codex has drawn its screen.
+fn open_codex_and_hang_up(host: &Host, terminal: &str, block: &str) {
+    fs::write("/mnt/block.sh", format!("{WITHOUT_KVM}{block}")).unwrap();
+    let tmux = format!("SHELL=/bin/sh tmux -S ~/{terminal}.sock");
+    shell(host, &format!("{tmux} new-session -d 'bash /mnt/block.sh; cat'"));
+
+    let mut previous = String::new();
+    wait_until_within(TIMEOUT, block, || {
+        let screen = host.script(&format!("{tmux} capture-pane -p"));
+        if screen != previous {
+            println!("{}", screen.trim_end());
+        }
+
+        previous = screen;
+        previous.contains("Codex")
+    });
+
+    host.script(&format!("{tmux} kill-server"));
+}
+
+fn assert_key_was_injected(host: &Host) {
+    for request in host.requests().iter().filter(|request| request["headers"]["host"] == "api.openai.com") {
+        assert_eq!(request["headers"]["authorization"], format!("Bearer {API_KEY}"));
+    }
 }
 
 fn install_servers(host: &Host) {
@@ -80,25 +147,56 @@ fn create_project(host: &Host) {
     );
 }
 
-/// Has the native programs of the npm package, without the Node.js script that starts them.
-fn codex_image() -> Image {
-    let vendor = package_dir("codex").join(CODEX_DIR);
+/// Serves the installed packages as npm's registry does. The native one is a further version of the same package.
+fn publish_codex(www: &Path) {
+    let packages = package_dir("codex").join("node_modules/@openai");
+    let mut document = json!({"name": "@openai/codex"});
+
+    for (name, tag) in [("codex", "latest"), ("codex-linux-x64", "linux-x64")] {
+        // Without compression, which an emulated guest would take long to undo.
+        let mut tar = Command::new("tar");
+        tar.arg("-cf").arg(www.join(format!("{name}.tgz"))).arg("-C").arg(&packages).args(["--exclude=voice", name]);
+        try_run(&mut tar).unwrap();
+
+        let manifest = fs::read(packages.join(name).join("package.json")).unwrap();
+        let mut manifest: Value = serde_json::from_slice(&manifest).unwrap();
+        manifest["dist"] = json!({"tarball": format!("https://registry.npmjs.org/{name}.tgz")});
+
+        let version = manifest["version"].as_str().unwrap().to_owned();
+        document["dist-tags"][tag] = json!(version);
+        document["versions"][version] = manifest;
+    }
+
+    fs::create_dir(www.join("@openai")).unwrap();
+    fs::write(www.join("@openai/codex"), document.to_string()).unwrap();
+}
+
+fn node_image() -> Image {
+    let npx = installed("npx").canonicalize().unwrap();
+    let npm_dir = npx.ancestors().nth(2).unwrap();
+    // Debian keeps the dependencies of npm and Node.js beside npm.
+    let modules = if npm_dir.starts_with("/usr/share/nodejs") { npm_dir.parent().unwrap() } else { npm_dir };
+
     let layer = Layer::new()
-        .copy(vendor.join("bin/codex"), "usr/bin/codex")
-        .copy(vendor.join("codex-resources/bwrap"), "usr/bin/bwrap")
+        .program("node")
+        .copy(modules, modules.to_str().unwrap().trim_start_matches('/'))
+        .symlink("usr/bin/npx", npx.to_str().unwrap())
+        .symlink("usr/bin/env", "/bin/env")
+        .program("/usr/bin/printenv")
         .program("/usr/bin/git")
         .program("/usr/lib/git-core/git-remote-https");
     busybox().layer(layer)
 }
 
-fn aider_image() -> Image {
+/// Already has aider, so pip finds nothing to download.
+fn python_image() -> Image {
     fs::create_dir("/mnt/aider").unwrap();
     mount(&["--bind"], &package_dir("aider"), "/mnt/aider");
 
     let layer = Layer::new().symlink("lib", "usr/lib").symlink("lib64", "usr/lib/x86_64-linux-gnu").file(
         "bin/aider",
         0o755,
-        "#!/bin/sh\nPYTHONPATH=/aider exec /usr/bin/python3 -m aider \"$@\"\n",
+        "#!/bin/sh\nexec /usr/bin/python3 -m aider \"$@\"\n",
     );
-    busybox().layer(layer)
+    busybox().layer(layer).env("PYTHONPATH=/aider").env("PIP_BREAK_SYSTEM_PACKAGES=1")
 }
