@@ -19,6 +19,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use indicatif::DecimalBytes;
 use nova_images::store::{Image, ImageStore, NamedImage, normalize};
+use nova_local::hints;
 use nova_local::home::Home;
 use nova_local::profile::{SHORT_ID_LEN, short_id};
 use nova_local::shares::SharedPaths;
@@ -192,7 +193,7 @@ pub(crate) fn remove(home: &Home, args: &RmiArgs) -> anyhow::Result<()> {
         };
 
         if let Some(Workload { name, .. }) = user(&id) {
-            bail!("cannot remove {reference}: workload {name} uses it; run `nova rm {name}` first");
+            bail!("cannot remove {reference}: workload {name} uses it; {}", hints::remove_first(name));
         }
 
         delete(&store, &id)?;

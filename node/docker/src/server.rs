@@ -100,8 +100,8 @@ impl Server {
         let Some(cause) = cause else { return Ok(()) };
         bail!(
             "containers from an earlier run exceed these flags: {cause}\n\
-             add the missing flag, undo a `nova allow` with `nova revoke`, choose another --name, or remove them with \
-             `nova rm -f {}`",
+             add the missing flag, undo a `nova allow` with `nova revoke`, choose another --name, or delete them and \
+             their files with `nova rm -f {}`",
             names.join(" ")
         )
     }
