@@ -154,3 +154,20 @@ fn start_copies_all_streams() {
     attached.signal(Signal::SIGTERM);
     assert_eq!(attached.wait(), Some(143));
 }
+
+#[test]
+#[ignore = "nova: needs root and crun"]
+fn restores_terminal_modes() {
+    let Some(host) = Host::enter(&restores_terminal_modes).map(Host::rootless) else { return };
+    let script = r#"sh -c 'test -e /ran && printf "\033[?1;1000;2004h\033[?1000l ready" && exec cat
+                           touch /ran; printf "\033[?1049h"'"#;
+    let mut first = Terminal::open(&host, 80, &format!("{} {script}", run(&host, "-it --name dev")));
+    assert_eq!(wait(&mut first.child), Some(0));
+
+    let mut second = Terminal::open(&host, 80, "start -ai dev");
+    second.expect("ready");
+    second.hang_up();
+
+    // The alternate screen was set by the earlier boot.
+    Terminal::open(&host, 80, "attach dev").expect("\x1b[?1h\x1b[?2004h");
+}

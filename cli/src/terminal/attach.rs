@@ -1,13 +1,14 @@
 //! Sessions with a workload's main process: `nova attach`, `nova start --attach` and a foreground `nova run`.
 
-use std::io::{IsTerminal, stdin};
+use std::io::{IsTerminal, stdin, stdout};
 use std::process::ExitCode;
 
-use anyhow::{bail, ensure};
+use anyhow::{Context, bail, ensure};
 use nova_local::home::Home;
 use nova_local::{hints, records};
 use nova_proto::local::{State, WaitCondition, Workload};
 
+use super::modes;
 use super::session::{Ending, Session, Target};
 use crate::{lifecycle, observe, output, repo};
 
@@ -121,6 +122,11 @@ fn join(home: &Home, workload: &Workload, is_interactive: bool) -> anyhow::Resul
     }
 
     let session = Session::with_main_process(home, workload, Target::Running, is_interactive);
+    if session.tty && session.stdin && stdout().is_terminal() {
+        let dir = home.container_dir(&workload.pod_uid);
+        modes::restore(&dir).context("failed to restore the terminal's modes")?;
+    }
+
     follow(&session, status.generation)
 }
 

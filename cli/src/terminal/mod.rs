@@ -3,6 +3,7 @@
 mod attach;
 mod exec;
 mod logs;
+mod modes;
 mod session;
 mod stdio;
 
