@@ -323,7 +323,7 @@ fn allows_all_suggestions() {
     assert!(host.error(&format!("{RUN} -v .:/src --preset ./grants {image} true")).contains("writable share"));
 
     // The remedy also works if the home directory is a checkout.
-    host.script("mkdir -p ~/.git ~/.config/nova; mv grants ~/.config/nova");
+    host.script("mkdir -p ~/.git ~/.config/nova; mv grants ~; ln -s ~/grants ~/.config/nova");
     let run = format!("{RUN} --rm --preset /mnt/user/.config/nova/grants {image} curl -fs {urls}");
     assert_eq!(host.nova(&run), "ok\nok\n");
 }

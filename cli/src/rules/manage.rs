@@ -76,7 +76,7 @@ pub(crate) fn list(home: &Home, args: &GrantsArgs) -> anyhow::Result<()> {
 pub(crate) fn allow(home: &Home, name: &str, texts: &[String], presets: &[String]) -> anyhow::Result<()> {
     let all = records::list(home)?;
     let workload = records::find_in(home, &all, name)?;
-    let shared = SharedPaths::load(home)?;
+    let shared = SharedPaths::load(home)?.with_mounts(&workload.guest.mounts);
 
     let mut grants = Vec::new();
     for text in texts {

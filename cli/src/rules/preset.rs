@@ -5,6 +5,7 @@
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
+use nova_daemon::files::parent_dir;
 use nova_local::grant;
 use nova_local::shares::{SharedPaths, read_text};
 use nova_proto::local::{Grant, Workload};
@@ -97,7 +98,7 @@ impl Preset {
         );
 
         ensure!(
-            !shared.contains(&real) || is_in_user_dir(&real),
+            !shared.contains(&real) || is_in_user_dir(Path::new(name)),
             "it is in a repository, the working directory or a mount, so another author may have written it: review \
              it, and move it to ~/{USER_DIR}"
         );
@@ -150,7 +151,9 @@ impl Preset {
 }
 
 /// The home directory is a checkout too if it is the working directory, or a repository of dotfiles.
-fn is_in_user_dir(real: &Path) -> bool {
+/// The file itself may be the user's symlink into such a repository.
+fn is_in_user_dir(path: &Path) -> bool {
     let Some(home) = std::env::home_dir() else { return false };
-    home.join(USER_DIR).canonicalize().is_ok_and(|dir| real.parent() == Some(&dir))
+    let Ok(user_dir) = home.join(USER_DIR).canonicalize() else { return false };
+    parent_dir(path).canonicalize().is_ok_and(|dir| dir == user_dir)
 }
