@@ -117,11 +117,22 @@ fn print_refs(fetched: &Fetched, workload: &Workload) -> anyhow::Result<()> {
     }
 
     let work = format!("nova/{}", workload.name);
+    let git = git_command(&fetched.repository)?;
     let commands = match &fetched.patch_base {
-        None => format!("git diff HEAD...{work}\n  git merge {work}"),
-        Some(base) => format!("git diff {base} {work}\n  git diff --binary {base} {work} | git apply"),
+        // Unlike `HEAD...`, this fails if there are several merge bases by the time that it runs.
+        None => format!("{git} diff --merge-base HEAD {work}\n  {git} merge {work}"),
+        // Settings such as `diff.noprefix` do not affect `diff-tree`.
+        Some(base) => format!("{git} diff {base} {work}\n  {git} diff-tree --binary {base} {work} | {git} apply"),
     };
     output::print(&format!("To review it, and then take it:\n  {commands}\n"))
+}
+
+/// Returns the words that run Git in the directory `root`. Below it, `git apply` silently skips the other files.
+fn git_command(root: &Path) -> anyhow::Result<String> {
+    if std::env::current_dir().is_ok_and(|dir| dir == root) {
+        return Ok("git".to_owned());
+    }
+    Ok(format!("git -C {}", shlex::try_quote(&root.to_string_lossy())?))
 }
 
 fn with_spinner<T>(message: &'static str, task: impl FnOnce() -> T) -> T {

@@ -12,6 +12,9 @@ fn work_on_small_disk(host: &Host, script: &str) {
 
     host.nova(&format!("{CONTAINER} -d --name fix --repo /mnt/user/.local/app {image} sleep 1d"));
     exec(host, script);
+}
+
+fn fill_disk(host: &Host) {
     host.script("nova kill fix; nova node stop; ! cat /dev/zero > ~/.local/filler");
 }
 
@@ -24,6 +27,7 @@ fn full_disk_omits_large_files() {
         "echo committed > src/a; git commit -am third; echo new > new
          head -c 20000000 /dev/urandom > core; head -c 10000000 /dev/urandom > b",
     );
+    fill_disk(&host);
 
     let omitted = host.json("fetch --json fix")["omitted"].take();
     assert_eq!(omitted[0], "\"core\", which does not fit on the disk");
@@ -47,9 +51,23 @@ fn full_disk_omits_large_files() {
 fn full_disk_omits_large_commits() {
     let Some(host) = Host::enter(&full_disk_omits_large_commits).map(Host::rootless) else { return };
     work_on_small_disk(&host, "echo work > b; head -c 15000000 /dev/urandom > core; git add .; git commit -m third");
+    fill_disk(&host);
 
     let omitted = host.json("fetch --json fix")["omitted"].take();
     assert_eq!(omitted[0], "its commits, which do not fit on the disk");
     assert_eq!(host.script("git -C ~/.local/app diff --name-only HEAD nova/fix"), "b\n");
     assert!(host.error("rm fix").contains("--discard"));
+}
+
+#[test]
+#[ignore = "nova: needs root and the tools of nova"]
+fn full_disk_keeps_merged_files() {
+    let Some(host) = Host::enter(&full_disk_keeps_merged_files).map(Host::rootless) else { return };
+    work_on_small_disk(&host, "head -c 8000000 /dev/urandom > data");
+    host.script("nova fetch fix; cd ~/.local/app; git merge nova/fix; test -s data");
+    exec(&host, "echo more > b");
+    fill_disk(&host);
+
+    assert_eq!(host.json("fetch --json fix")["omitted"][0], "\"data\", which does not fit on the disk");
+    assert_eq!(host.script("git -C ~/.local/app diff --name-only HEAD...nova/fix"), "b\n");
 }

@@ -257,3 +257,30 @@ fn fetches_type_changes() {
     // As under sudo, the repository is not root's.
     assert_eq!(host.script("find app ! -uid 1000 -o ! -gid 100"), "");
 }
+
+#[test]
+#[ignore = "nova: needs root and the tools of nova"]
+fn names_files_that_git_skips() {
+    let Some(host) = Host::enter(&names_files_that_git_skips).map(Host::rootless) else { return };
+    let image = set_up(&host);
+    host.nova(&format!("{CONTAINER} -d --name fix --repo app {image} sleep 1d"));
+
+    exec(&host, "mkdir .Git; touch .Git/work");
+    assert!(host.error("rm -f fix").contains("\".Git/work\", whose name Git reserves"));
+
+    exec(&host, "rm -r .Git b; git init b; git -C b -c user.name=a -c user.email=a@b commit --allow-empty -m work");
+    host.nova("fetch fix");
+    assert!(host.error("rm -f fix").contains("the nested repository \"b"));
+}
+
+#[test]
+#[ignore = "nova: needs root and the tools of nova"]
+fn fetches_after_base_is_pruned() {
+    let Some(host) = Host::enter(&fetches_after_base_is_pruned).map(Host::rootless) else { return };
+    let image = set_up(&host);
+    host.nova(&format!("{CONTAINER} --name fix --repo app {image} cp b c"));
+    host.script("cd app; git reset --hard v1; git reflog expire --expire=now --all; git gc --prune=now");
+
+    host.nova("fetch fix");
+    assert_eq!(host.script("git -C app show nova/fix:c"), "two\n");
+}

@@ -35,6 +35,13 @@ fn refuses_planted_git_links() {
         assert!(error.contains("may have planted"), "{attack}: {error}");
     }
 
+    host.script(
+        "mkdir private/.git/worktrees/forged; cd private/.git/worktrees/forged; cp ../linked/HEAD ../linked/commondir .
+         echo gitdir: . > .git; echo .git > gitdir",
+    );
+    let forged = host.error(&format!("{CONTAINER} --repo private/.git/worktrees/forged {image} true"));
+    assert!(forged.contains("may have planted"), "{forged}");
+
     sh("chown 1000 /mnt/user/work/app/.git");
     assert!(host.error(&format!("{CONTAINER} --repo app {image} true")).contains("belongs neither to you"));
 }
@@ -121,4 +128,18 @@ fn applies_user_settings() {
 
     host.script("git -C app config core.excludesFile '~/.gitconfig'");
     assert!(host.error(&format!("{CONTAINER} --repo app {image} true")).contains("which is outside it"));
+
+    // Neither refusal keeps the user from their work.
+    host.script("nova fetch fix; cd app; git config --unset core.excludesFile; git config include.path '~/missing'");
+    host.script("git -C app config includeIf.onbranch:topic.path '~/work.inc'; nova fetch fix");
+    assert!(host.error(&format!("{CONTAINER} --repo app {image} true")).contains("would not apply"));
+
+    host.script("git -C app config --unset includeIf.onbranch:topic.path");
+    for value in ["../../ignore", ":(optional)~/ignore"] {
+        host.script(&format!("git config -f ~/work.inc core.excludesFile '{value}'"));
+        host.nova(&format!("{CONTAINER} --rm --repo app {image} test ! -e api.key"));
+    }
+
+    host.script("git config -f ~/work.inc core.excludesFile link");
+    assert!(host.error(&format!("{CONTAINER} --repo app {image} true")).contains("may have planted"));
 }

@@ -49,9 +49,24 @@ fn review_and_take(host: &Host, warning: &str) -> String {
 
     let commands: Vec<_> = fetched.stdout.lines().filter(|line| line.starts_with("  git ")).collect();
     let review = host.script(&format!("cd app; git tag before; {}", commands[0]));
-    host.script(&format!("cd app; {}", commands[1]));
+    host.script(&format!("cd app/src; git config diff.noprefix true; {}", commands[1]));
 
-    assert_eq!(host.script("git -C app diff before"), review);
+    assert_eq!(host.script("git -C app -c diff.noprefix=false diff before"), review);
     assert!(review.contains("+typo"), "{review}");
     review
+}
+
+#[test]
+#[ignore = "nova: needs root and the tools of nova"]
+fn patch_continues_applied_one() {
+    let Some(host) = Host::enter(&patch_continues_applied_one).map(Host::rootless) else { return };
+    let image = set_up(&host);
+    host.script("echo mine >> app/b");
+    host.nova(&format!("{CONTAINER} -d --name fix --repo app {image} sleep 1d"));
+
+    for (change, consumer) in [("echo 1 >> b; touch new", "sh -e"), ("rm new", "cat"), ("echo 2 >> b", "sh -e")] {
+        exec(&host, change);
+        host.script(&format!("nova fetch fix | tail -n 1 | {consumer}"));
+    }
+    assert_eq!(host.script("cat app/b; test ! -e app/new"), "two\nmine\n1\n2\n");
 }

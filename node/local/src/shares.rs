@@ -59,6 +59,12 @@ impl SharedPaths {
         Self { work_dir: None, ..self }
     }
 
+    /// Distrusts only shares and the directory at the real path `root`.
+    pub(crate) fn with_only_checkout(mut self, root: &Path) -> Self {
+        self.paths.insert(root.to_owned());
+        self.trusting_checkouts()
+    }
+
     /// Replaces the working directory with that of an earlier command.
     pub(crate) fn with_work_dir(self, dir: &Path) -> Self {
         Self { work_dir: Some(dir.to_owned()), ..self }

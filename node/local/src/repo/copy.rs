@@ -38,6 +38,7 @@ struct NewRepository<'a> {
 
 /// Copies `origin` for a workload that has not been started. Returns warnings about the parts that are left out.
 pub fn copy(origin: &Origin, workspace: &Workspace, mounts: &[MountSpec]) -> anyhow::Result<Notes> {
+    origin.check_selection()?;
     create_private_dir(workspace.dir())?;
     let _lock = workspace.lock()?;
 
@@ -60,9 +61,6 @@ pub fn copy(origin: &Origin, workspace: &Workspace, mounts: &[MountSpec]) -> any
     new.copy_history(record.base.as_ref())?;
     new.copy_working_tree(workspace.home.dir())?;
 
-    if let Some(path) = origin.skipped_include() {
-        new.notes.push(format!("warning: the settings in {path:?}, which .git/config includes, were not applied"));
-    }
     if origin.has_unfinished_operation() {
         new.notes
             .push("warning: the copy has the files of your unfinished merge or rebase, but cannot continue it".into());
@@ -77,9 +75,10 @@ pub fn copy(origin: &Origin, workspace: &Workspace, mounts: &[MountSpec]) -> any
 
 /// Keeps the user's uncommitted changes, so that a fetch can tell them from the guest's.
 fn record_start(origin: &Origin, workspace: &Workspace, dir: &Path, record: &mut Record) -> anyhow::Result<()> {
-    let snapshot = Snapshot::take(&Source { workspace, record, dir, destination: workspace.dir() })?;
+    let source = Source { workspace, record, receiver_has_base: true, dir, destination: None };
+    let snapshot = Snapshot::take(&source)?;
     if !origin.git.has_tree(record.base.as_ref(), &snapshot.tree)? {
-        io::copy(&mut snapshot.pack(record)?, &mut File::create(workspace.start_pack())?)?;
+        io::copy(&mut snapshot.pack(&source)?, &mut File::create(workspace.start_pack())?)?;
         record.start_tree = Some(snapshot.tree.clone());
     }
 

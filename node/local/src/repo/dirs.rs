@@ -56,6 +56,8 @@ impl GitDirs {
 
         let common = find_common_dir(&own)?;
         if common != own {
+            // The working tree's author could otherwise have written the link back to it.
+            ensure!(!own.starts_with(root), planted(&own.join("commondir")));
             check_entries(&common)?;
         }
 

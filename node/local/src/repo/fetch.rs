@@ -73,24 +73,31 @@ pub fn fetch(home: &Home, workload: &Workload, path: Option<&Path>) -> anyhow::R
 
     let user_head = origin.git.find("HEAD^{commit}")?;
     record.merged_commit = find_merged(&origin, user_head.as_ref(), &record)?;
+    record.applied_commit = find_applied(&origin, &record);
 
-    let mut notes = check_new_files(&origin, &snapshot.tree)?;
+    let tree = restore_oversized(&origin, &snapshot, &record)?;
+    let mut notes = check_new_files(&origin, &tree)?;
     let head = snapshot.head.clone().or(record.base.clone());
     let parents = choose_parents(&origin, head.as_ref(), &record, &mut notes)?;
     let message = format!("Uncommitted changes of {}\n\nWorkload: {}\n", workload.name, workload.pod_uid);
-    let commit = commit_files(&origin, &snapshot.tree, &parents, record.snapshot_commit.as_ref(), &message)?;
+    let commit = commit_files(&origin, &tree, &parents, record.snapshot_commit.as_ref(), &message)?;
 
     let commits = name_commits(workload, &commit, record.start_commit.as_ref(), &snapshot);
     check_complete(&origin, &commits)?;
 
-    let has_uncommitted = !origin.git.has_tree(head.as_ref(), &snapshot.tree)?;
+    let has_uncommitted = !origin.git.has_tree(head.as_ref(), &tree)?;
     let start = record.start_commit.as_ref().map(|_| start_ref(workload));
     let fallback_base = check_merge_base(&origin, user_head.as_ref(), &commit, &record, &mut notes)?;
-    let patch_base = start.clone().or(fallback_base);
-    let refs = update_refs(&origin, commits, &record)?;
+    let applied = record.applied_commit.as_ref().map(|commit| commit.short().to_owned());
+    let patch_base = applied.or(start.clone()).or(fallback_base);
+
+    // An earlier fetch may have the files that are now left out.
+    let replaceable = record.snapshot_commit.as_ref().filter(|_| snapshot.oversized.is_empty());
+    let refs = update_refs(&origin, commits, replaceable)?;
 
     record.saved_commits = snapshot.commits().cloned().collect();
     record.saved_tree = Some(snapshot.tree);
+    record.fetched_commit = Some(commit.clone());
     record.snapshot_commit = Some(commit).filter(|commit| Some(commit) != head.as_ref());
     if let Err(error) = workspace.save(&record) {
         notes.push(format!("warning: `nova rm` will not know of this fetch, and needs --discard: {error:#}"));
@@ -100,10 +107,17 @@ pub fn fetch(home: &Home, workload: &Workload, path: Option<&Path>) -> anyhow::R
 }
 
 fn import_snapshot(origin: &Origin, workspace: &Workspace, record: &Record) -> anyhow::Result<Snapshot> {
-    let source = Source { workspace, record, dir: workspace.tree(), destination: &origin.objects_dir() };
+    let objects_dir = origin.objects_dir();
+    let receiver_has_base = match &record.base {
+        Some(base) => origin.has_commit(base)?,
+        None => false,
+    };
+
+    let source =
+        Source { workspace, record, receiver_has_base, dir: workspace.tree(), destination: Some(&objects_dir) };
     let snapshot = Snapshot::take(&source)?.shrink_to_fit(&source)?;
 
-    import_pack(origin, snapshot.pack(record)?, snapshot.scratch_dir())?;
+    import_pack(origin, snapshot.pack(&source)?, snapshot.scratch_dir())?;
     Ok(snapshot)
 }
 
@@ -137,12 +151,35 @@ fn import_start(
     record: &mut Record,
 ) -> anyhow::Result<()> {
     let Some(tree) = &record.start_tree else { return Ok(()) };
+    if origin.git.has_tree(record.start_commit.as_ref(), tree)? {
+        return Ok(());
+    }
     import_pack(origin, File::open(workspace.start_pack())?, snapshot.scratch_dir())?;
 
     let message = format!("Uncommitted changes before {}\n", workload.name);
-    let commit = commit_files(origin, tree, record.base.as_slice(), record.start_commit.as_ref(), &message)?;
+    let commit = commit_files(origin, tree, record.base.as_slice(), None, &message)?;
     record.start_commit = Some(commit);
     Ok(())
+}
+
+/// Returns the snapshot's tree with the user's versions of the files that did not fit. Taking the work would otherwise
+/// delete or revert them.
+fn restore_oversized(origin: &Origin, snapshot: &Snapshot, record: &Record) -> anyhow::Result<ObjectId> {
+    let known = record.applied_commit.as_ref().or(record.merged_commit.as_ref()).or(record.start_commit.as_ref());
+    let Some(known) = known.filter(|_| !snapshot.oversized.is_empty()) else { return Ok(snapshot.tree.clone()) };
+
+    let mut git = origin.object_writer()?;
+    git.jail.write(snapshot.scratch_dir());
+    git.jail.env("GIT_INDEX_FILE", snapshot.scratch_dir().join("restored").to_string_lossy());
+
+    git.run(&["read-tree", known.as_str()])?;
+    let oversized = BTreeSet::from_iter(&snapshot.oversized);
+    let mut entries = git.read_index()?;
+    entries.retain(|entry| oversized.contains(&entry.path));
+
+    git.run(&["read-tree", snapshot.tree.as_str()])?;
+    git.write_index(&entries)?;
+    ObjectId::parse(&git.run(&["write-tree", "--missing-ok"])?)
 }
 
 /// Returns the latest commit that a fetch has made and the user has merged.
@@ -155,6 +192,31 @@ fn find_merged(origin: &Origin, user_head: Option<&ObjectId>, record: &Record) -
         }
     }
     Ok(None)
+}
+
+/// After a start with uncommitted changes, returns the latest fetched commit whose changes are in the user's files.
+fn find_applied(origin: &Origin, record: &Record) -> Option<ObjectId> {
+    let start = record.start_commit.as_ref()?;
+
+    for commit in record.fetched_commit.iter().chain(&record.applied_commit) {
+        // A later commit can undo a change of an earlier one, which the patch from the start does not show.
+        let earlier = record.applied_commit.as_ref().filter(|applied| *applied != commit);
+        if earlier.into_iter().chain([start]).all(|base| is_applied(origin, base, commit)) {
+            return Some(commit.clone());
+        }
+    }
+    None
+}
+
+/// Any failure counts as no. The next patch then repeats these changes, so no work is skipped.
+fn is_applied(origin: &Origin, base: &ObjectId, commit: &ObjectId) -> bool {
+    let Ok(patch) = origin.git.pipe(&["diff-tree", "--binary", base.as_str(), commit.as_str()], b"") else {
+        return false;
+    };
+
+    // A change of mode, or of repeated lines, can apply in both directions.
+    let applies = |args| origin.git.pipe(args, &patch).is_ok();
+    applies(&["apply", "--check", "--reverse"]) && !applies(&["apply", "--check"])
 }
 
 /// Returns the guest's `head`, and the commits of the user that the result must also descend from.
@@ -206,7 +268,7 @@ fn check_merge_base(
         return Ok(None);
     }
 
-    notes.push("warning: it has no single merge base with your HEAD, so `git diff HEAD...` may hide changes".into());
+    notes.push("warning: it has no single merge base with your HEAD, so a merge could hide changes".into());
     let base = record.merged_commit.as_ref().or(record.base.as_ref()).unwrap_or(user_head);
     Ok(Some(base.short().to_owned()))
 }
@@ -307,7 +369,7 @@ fn check_complete(origin: &Origin, commits: &BTreeMap<String, ObjectId>) -> anyh
 fn update_refs(
     origin: &Origin,
     commits: BTreeMap<String, ObjectId>,
-    record: &Record,
+    replaceable: Option<&ObjectId>,
 ) -> anyhow::Result<Vec<FetchedRef>> {
     let listing = origin.git.run(&["for-each-ref", "--format=%(refname:lstrip=1) %(objectname)", "refs/nova"])?;
     let existing: BTreeMap<_, _> = listing.lines().filter_map(|line| line.split_once(' ')).collect();
@@ -320,7 +382,7 @@ fn update_refs(
             None => updates += &format!("create refs/{name} {commit}\n"),
             Some(old) => {
                 let old = ObjectId::parse(old)?;
-                if old != commit && !is_superseded(origin, &old, &commit, record)? {
+                if old != commit && !is_superseded(origin, &old, &commit, replaceable)? {
                     let backup = previous.insert(format!("{name}+was+{}", old.short()));
                     updates += &format!("update refs/{backup} {old}\n");
                 }
@@ -336,8 +398,13 @@ fn update_refs(
     Ok(refs)
 }
 
-/// Returns whether `new` continues `old`. This workload's earlier uncommitted changes stay only in the reflog.
-fn is_superseded(origin: &Origin, old: &ObjectId, new: &ObjectId, record: &Record) -> anyhow::Result<bool> {
+/// Returns whether `new` continues `old`. The `replaceable` commit stays only in the reflog.
+fn is_superseded(
+    origin: &Origin,
+    old: &ObjectId,
+    new: &ObjectId,
+    replaceable: Option<&ObjectId>,
+) -> anyhow::Result<bool> {
     let dropped = origin.git.run(&["rev-list", "--max-count=2", old.as_str(), &format!("^{new}"), "--"])?;
-    Ok(dropped.is_empty() || record.snapshot_commit.as_ref().is_some_and(|own| own.as_str() == dropped))
+    Ok(dropped.is_empty() || replaceable.is_some_and(|own| own.as_str() == dropped))
 }

@@ -159,7 +159,7 @@ pub(super) fn check_exit(status: ExitStatus, errors: &[u8]) -> Result<(), GitErr
         return Ok(());
     }
 
-    let text = String::from_utf8_lossy(errors).trim().replace('\n', "; ");
+    let text = String::from_utf8_lossy(errors).trim().replace("\n\t", " ").replace('\n', "; ");
     let text = match text.char_indices().nth_back(MAX_ERROR_LEN) {
         Some((start, _)) => format!("...{}", &text[start..]),
         None if text.is_empty() => status.to_string(),

@@ -21,7 +21,9 @@ use crate::admin::poll;
 use crate::host;
 
 /// Default time allowed for one command, which may pack a long history.
-const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3600);
+pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The same for a command that only lists settings, refs or the index. A FIFO can block it.
+pub(super) const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Bounds the output that is held in memory. This is an index of about two million files.
 const MAX_OUTPUT_BYTES: u64 = 256 << 20;
 const MAX_ERROR_BYTES: usize = 4096;

@@ -55,7 +55,13 @@ pub fn check_fetched(home: &Home, workload: &Workload) -> anyhow::Result<()> {
 fn describe_unfetched(workspace: &Workspace, name: &str) -> anyhow::Result<Option<String>> {
     let _lock = workspace.lock()?;
     let record = workspace.load()?;
-    let source = Source { workspace, record: &record, dir: workspace.tree(), destination: &record.origin };
+    let source = Source {
+        workspace,
+        record: &record,
+        receiver_has_base: true,
+        dir: workspace.tree(),
+        destination: Some(&record.origin),
+    };
     let snapshot = Snapshot::take(&source)?;
 
     if !snapshot.is_saved(&record)? {

@@ -5,15 +5,16 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
-use nova_daemon::files;
 
 use super::dirs::{self, GitDirs};
 use super::git::{self, ObjectId, UNTRACKED};
-use super::jail::JailedGit;
+use super::jail::{DEFAULT_TIMEOUT, JailedGit, LIST_TIMEOUT};
 use super::settings::{ATTRIBUTES_KEY, EXCLUDES_KEY, Settings};
+use crate::host;
 use crate::shares::SharedPaths;
 
-const MAX_EXCLUDE_BYTES: u64 = 1 << 20;
+/// A configuration file that has none of these, in any case, cannot affect which files are copied.
+const SELECTION_WORDS: [&str; 3] = ["excludesfile", "attributesfile", "[include"];
 /// The entries of a Git directory that show an unfinished operation.
 const OPERATION_FILES: [&str; 5] = ["MERGE_HEAD", "CHERRY_PICK_HEAD", "REVERT_HEAD", "rebase-merge", "rebase-apply"];
 
@@ -67,13 +68,19 @@ impl Origin {
             git.jail.hide(state_dir);
         }
 
+        git.timeout = LIST_TIMEOUT;
         // Unlike `git config`, this fails on a format that the host's Git does not know.
-        let object_format = git.run(&["rev-parse", "--show-object-format"])?;
+        let object_format = git.run(&["rev-parse", "--show-object-format"]).with_context(describe_unreadable)?;
         let settings = Settings::read(&git)?;
         git.jail.file(dirs.common.join("config"), settings.repository_config()?);
+        git.timeout = DEFAULT_TIMEOUT;
 
-        let user_excludes = add_user_file(&mut git, EXCLUDES_KEY, &settings.user_file(EXCLUDES_KEY, "ignore"));
-        add_user_file(&mut git, ATTRIBUTES_KEY, &settings.user_file(ATTRIBUTES_KEY, "attributes"));
+        // The user's files may be in this working tree.
+        let shared = shared.clone().with_only_checkout(root);
+        let excludes = shared.resolve(&root.join(settings.user_file(EXCLUDES_KEY, "ignore")))?;
+        let attributes = shared.resolve(&root.join(settings.user_file(ATTRIBUTES_KEY, "attributes")))?;
+        let user_excludes = add_user_file(&mut git, EXCLUDES_KEY, excludes);
+        add_user_file(&mut git, ATTRIBUTES_KEY, attributes);
 
         Ok(Self { root: root.to_owned(), prefix: prefix.to_owned(), git, settings, object_format, dirs, user_excludes })
     }
@@ -121,7 +128,7 @@ impl Origin {
     /// Returns the user's and the repository's ignore patterns that are in no `.gitignore`.
     pub(super) fn excludes(&self) -> anyhow::Result<String> {
         let global = match &self.user_excludes {
-            Some(path) => files::read(path, MAX_EXCLUDE_BYTES).with_context(|| format!("failed to read {path:?}"))?,
+            Some(path) => dirs::read(path)?.unwrap_or_default(),
             None => Vec::new(),
         };
         let local = dirs::read(&self.dirs.common.join("info/exclude"))?.unwrap_or_default();
@@ -130,29 +137,46 @@ impl Origin {
     }
 
     /// Like [`JailedGit::untracked`], and also applies the repository's own `core.excludesFile`.
-    ///
-    /// # Errors
-    /// Fails if that file is not in the jail. Without its patterns, the result could have the user's secrets.
     pub(super) fn untracked(&self) -> anyhow::Result<Vec<PathBuf>> {
-        let named = self.settings.repository_file(EXCLUDES_KEY);
-        let real = named.and_then(|path| real_file(&self.root.join(path)));
-        let Some(real) = real.filter(|real| Some(real) != self.user_excludes.as_ref()) else {
-            return self.git.untracked();
-        };
-
-        ensure!(
-            real.starts_with(&self.root) || real.starts_with(&self.dirs.common),
-            "the repository's core.excludesFile names {real:?}, which is outside it: run `git config --unset \
-             core.excludesFile`, and add the patterns that you need to .git/info/exclude"
-        );
-        self.git.list_files(&[UNTRACKED, ["--exclude-from", &real.to_string_lossy()]].concat())
+        match self.repository_file(EXCLUDES_KEY).filter(|file| self.is_in_jail(file)) {
+            Some(file) => self.git.list_files(&[UNTRACKED, ["--exclude-from", &file.to_string_lossy()]].concat()),
+            None => self.git.untracked(),
+        }
     }
 
-    /// Returns a file that the repository's configuration includes, and that is not in the jail.
-    pub(super) fn skipped_include(&self) -> Option<PathBuf> {
-        let named = self.settings.repository_file("include.path")?;
-        let real = real_file(&self.dirs.common.join(named))?;
-        Some(real).filter(|real| !real.starts_with(&self.root) && !real.starts_with(&self.dirs.common))
+    /// Fails if the user's own Git may ignore or filter more files than the jailed one. A copy could then have secrets.
+    pub(super) fn check_selection(&self) -> anyhow::Result<()> {
+        if let Some(file) = self.repository_file(EXCLUDES_KEY).filter(|file| !self.is_in_jail(file)) {
+            bail!(
+                "the repository's core.excludesFile names {file:?}, which is outside it: unset that, and add the \
+                 patterns that you need to .git/info/exclude"
+            );
+        }
+        if self.repository_file(ATTRIBUTES_KEY).is_some() {
+            bail!("the repository sets core.attributesFile: unset that, and use .git/info/attributes");
+        }
+
+        for file in self.settings.skipped_includes.iter().filter_map(|file| real_file(&self.root.join(file))) {
+            let contents = dirs::read(&file)?.unwrap_or_default();
+            let text = String::from_utf8_lossy(&contents).to_ascii_lowercase();
+            ensure!(
+                !SELECTION_WORDS.iter().any(|word| text.contains(word)),
+                "the repository's configuration includes {file:?}, whose ignore patterns would not apply: remove that \
+                 include, and if the file is yours, add it to your global configuration with includeIf"
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns the real path of the file that the repository's `key` names, if it exists.
+    fn repository_file(&self, key: &str) -> Option<PathBuf> {
+        real_file(&self.root.join(self.settings.repository_file(key)?))
+    }
+
+    fn is_in_jail(&self, real: &Path) -> bool {
+        real.starts_with(&self.root)
+            || real.starts_with(&self.dirs.common)
+            || self.user_excludes.as_deref() == Some(real)
     }
 
     /// Returns those of `paths` that have a `filter` attribute.
@@ -169,15 +193,18 @@ impl Origin {
     }
 }
 
-/// Points `key` to one of the user's own files. Returns its real path, if that has added it to the jail.
-fn add_user_file(git: &mut JailedGit, key: &str, path: &Path) -> Option<PathBuf> {
-    // Git looks for it in the working tree.
-    if path.is_relative() {
-        git.set_path(key, path);
+/// nova ignores `PATH`, so its Git may be older than the one that created the repository.
+fn describe_unreadable() -> String {
+    let program = host::find("git").unwrap_or_else(|| "git".into());
+    format!("{} cannot read it (to use another Git, set NOVA_PATH to its directory)", program.display())
+}
+
+/// Points `key` to one of the user's own files, and returns that if it exists.
+fn add_user_file(git: &mut JailedGit, key: &str, real: PathBuf) -> Option<PathBuf> {
+    if !real.is_file() {
         return None;
     }
 
-    let real = real_file(path)?;
     git.jail.read(&real);
     git.set_path(key, &real);
     Some(real)

@@ -4,7 +4,7 @@
 //! see a generated file instead of either. It has only the keys that are listed here, so a new version of Git cannot
 //! give a repository another way to run a program.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -13,6 +13,7 @@ use nova_daemon::files::parent_dir;
 
 use super::git::{self, NO_DIR};
 use super::jail::JailedGit;
+use crate::host;
 
 /// The settings that decide whether a file has changed. The guest's copy has them too.
 const COMPARISON_KEYS: [&str; 4] = ["core.autocrlf", "core.eol", "core.filemode", "core.symlinks"];
@@ -35,6 +36,8 @@ pub(super) struct Settings {
     user: BTreeMap<String, String>,
     /// Untrusted.
     repository: BTreeMap<String, String>,
+    /// The files that the repository includes, and that Git has not read in the jail.
+    pub(super) skipped_includes: BTreeSet<PathBuf>,
 }
 
 /// A line of a configuration file.
@@ -51,9 +54,16 @@ impl Settings {
         settings.add_user_file(git, None, 0).context("failed to read your Git configuration")?;
 
         let output = git.pipe(&["config", "-z", "--show-origin", "--list"], b"")?;
-        for Setting { key, value, .. } in parse(&output) {
+        let mut read = BTreeSet::new();
+        for Setting { file, key, value } in parse(&output) {
+            if key.starts_with("include") && key.ends_with(".path") {
+                settings.skipped_includes.insert(parent_dir(&file).join(expand_path(&value)));
+            }
             settings.repository.insert(key, value);
+            read.insert(file);
         }
+
+        settings.skipped_includes.retain(|file| !read.contains(file));
         Ok(settings)
     }
 
@@ -84,17 +94,17 @@ impl Settings {
     /// Returns the file that the user's `key` names, or else `default_name` in Git's XDG directory.
     pub(super) fn user_file(&self, key: &str, default_name: &str) -> PathBuf {
         if let Some(value) = self.user.get(key) {
-            return expand_home(value);
+            return expand_path(value);
         }
 
         let config_home = std::env::var_os("XDG_CONFIG_HOME").filter(|dir| !dir.is_empty());
-        let config_home = config_home.map_or_else(|| expand_home("~/.config"), PathBuf::from);
+        let config_home = config_home.map_or_else(|| expand_path("~/.config"), PathBuf::from);
         config_home.join("git").join(default_name)
     }
 
     /// Returns the file that the repository's `key` names, which could be any of the user's.
     pub(super) fn repository_file(&self, key: &str) -> Option<PathBuf> {
-        self.repository.get(key).map(|value| expand_home(value))
+        self.repository.get(key).map(|value| expand_path(value))
     }
 
     /// Adds one file, or else all of those that Git finds by itself.
@@ -108,7 +118,7 @@ impl Settings {
             };
 
             // Outside a repository, Git has skipped it.
-            let included = parent_dir(&file).join(expand_home(&value));
+            let included = parent_dir(&file).join(expand_path(&value));
             if included.exists() && holds(git, &expand_condition(condition, &file))? {
                 self.add_user_file(git, Some(&included), depth + 1)?;
             }
@@ -180,7 +190,7 @@ fn expand_condition(condition: &str, file: &Path) -> String {
 
     let path = match pattern.strip_prefix("./") {
         Some(rest) => resolve_prefix(file).with_file_name(rest),
-        None => expand_home(pattern),
+        None => expand_path(pattern),
     };
     if path.is_relative() {
         return condition.to_owned();
@@ -199,8 +209,15 @@ fn resolve_prefix(path: &Path) -> PathBuf {
     }
 }
 
-/// Expands `~/` and `~USER/`, as Git does.
-fn expand_home(path: &str) -> PathBuf {
+/// Interprets a value of the type `pathname` in git-config(1).
+fn expand_path(value: &str) -> PathBuf {
+    let path = value.strip_prefix(":(optional)").unwrap_or(value);
+    if let Some(rest) = path.strip_prefix("%(prefix)/")
+        && let Some(program) = host::find("git")
+    {
+        return parent_dir(&resolve_prefix(&program)).with_file_name(rest);
+    }
+
     let Some((user, rest)) = path.strip_prefix('~').and_then(|rest| rest.split_once('/')) else { return path.into() };
     let home = match user {
         "" => std::env::home_dir(),

@@ -11,15 +11,13 @@ use std::time::Duration;
 use anyhow::{bail, ensure};
 
 use super::git::{self, IndexEntry, ObjectId};
-use super::jail::JailedGit;
+use super::jail::{JailedGit, LIST_TIMEOUT};
 use super::space::{Budget, ScratchDir};
 use super::staging::{self, Staged, has_files};
 use super::workspace::{Record, Workspace};
 
 /// Time allowed for one command, which may hash every file. A guest can block it with a FIFO.
 const TIMEOUT: Duration = Duration::from_secs(600);
-/// The same for a command that only lists refs or the index.
-const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of files that are named because they do not fit.
 const MAX_NAMED_FILES: usize = 10;
 /// Bounds the refs that a guest can add to the user's repository.
@@ -35,6 +33,8 @@ pub(super) struct Snapshot {
     pub(super) head: Option<ObjectId>,
     /// The files of the working tree, except ignored ones.
     pub(super) tree: ObjectId,
+    /// The files whose changes `tree` lacks, because they do not fit.
+    pub(super) oversized: Vec<PathBuf>,
     /// The branches, tags and stashes that have new commits which `head` lacks.
     pub(super) tips: Vec<Tip>,
     /// Printable descriptions of the parts that are not included.
@@ -53,10 +53,12 @@ pub(super) struct Source<'a> {
     /// The caller holds its lock.
     pub(super) workspace: &'a Workspace,
     pub(super) record: &'a Record,
+    /// False if the user has pruned the commit that was copied, or fetches into another clone.
+    pub(super) receiver_has_base: bool,
     /// The working tree.
     pub(super) dir: &'a Path,
-    /// A directory on the file system that must have room for the result.
-    pub(super) destination: &'a Path,
+    /// A directory on the file system that must have room for the result. Without one, every file is taken.
+    pub(super) destination: Option<&'a Path>,
 }
 
 /// The contents of the guest's `.git`.
@@ -93,7 +95,7 @@ impl Snapshot {
     /// If the guest has committed or staged more than there is room for, returns a snapshot of only its files.
     pub(super) fn shrink_to_fit(self, source: &Source<'_>) -> anyhow::Result<Self> {
         let args = ["rev-list", "--objects", "--disk-usage", "--missing=allow-any", "--stdin"];
-        let usage = self.scratch.pipe(&args, &self.new_revisions(source.record)?)?;
+        let usage = self.scratch.pipe(&args, &self.new_revisions(source)?)?;
         if self.budget.fits(String::from_utf8_lossy(&usage).trim_end().parse()?) {
             return Ok(self);
         }
@@ -128,19 +130,20 @@ impl Snapshot {
         self.head.iter().chain(self.tips.iter().map(|tip| &tip.commit))
     }
 
-    /// Returns a pack of the objects that the original copy did not have.
-    pub(super) fn pack(&self, record: &Record) -> anyhow::Result<File> {
+    /// Returns a pack of the objects that the receiver may lack.
+    pub(super) fn pack(&self, source: &Source<'_>) -> anyhow::Result<File> {
         // Without deltas, the pack cannot expand much when it is checked.
         let args = ["pack-objects", "-q", "--revs", "--stdout", "--no-sparse", "--window=0", "--no-reuse-object"];
-        self.scratch.pipe_to_file(&args, &self.new_revisions(record)?, self.scratch_dir())
+        self.scratch.pipe_to_file(&args, &self.new_revisions(source)?, self.scratch_dir())
     }
 
-    fn new_revisions(&self, record: &Record) -> anyhow::Result<Vec<u8>> {
+    fn new_revisions(&self, source: &Source<'_>) -> anyhow::Result<Vec<u8>> {
         let mut revisions = git::lines(self.commits().chain([&self.tree]));
-        if let Some(base) = &record.base
+        if let Some(base) = &source.record.base
             && self.scratch.find(&format!("{base}^{{tree}}"))?.is_some()
         {
-            revisions.extend(format!("^{base}\n^{base}^{{tree}}\n").bytes());
+            let sign = if source.receiver_has_base { "^" } else { "" };
+            revisions.extend(format!("{sign}{base}\n{sign}{base}^{{tree}}\n").bytes());
         }
         Ok(revisions)
     }
@@ -160,20 +163,23 @@ impl Snapshot {
     }
 
     fn build(source: &Source<'_>, state: GuestState) -> anyhow::Result<Self> {
-        let Source { workspace, record, dir, destination } = source;
+        let Source { workspace, record, dir, destination, .. } = source;
         let GuestState { objects, head, tips, index, mut omitted } = state;
 
         let scratch_dir = ScratchDir::create(workspace)?;
-        let budget = Budget::measure(&scratch_dir, destination);
+        let budget = destination.map_or(Budget::UNLIMITED, |dir| Budget::measure(&scratch_dir, dir));
         let scratch = create_scratch(scratch_dir.path(), source, objects)?;
-        let Staged { tree, nested, oversized } = staging::stage(&scratch, dir, &index, budget.for_files())?;
+        let Staged { tree, nested, oversized, invalid } = staging::stage(&scratch, dir, &index, budget.for_files())?;
 
         let hidden = repositories_in_tracked_dirs(dir, &index);
         omitted.extend(hidden.iter().map(|path| format!("the history in {}", quote(path))));
         omitted.extend(nested.iter().map(|path| format!("the nested repository {}", quote(path))));
+        omitted.extend(
+            invalid.iter().take(MAX_NAMED_FILES).map(|path| format!("{}, whose name Git reserves", quote(path))),
+        );
         omitted.extend(describe_oversized(&oversized));
 
-        let mut snapshot = Self { scratch, scratch_dir, budget, head, tree, tips, omitted };
+        let mut snapshot = Self { scratch, scratch_dir, budget, head, tree, oversized, tips, omitted };
 
         let new = snapshot.commits_beyond(record.base.iter().chain(&snapshot.head))?;
         snapshot.tips.retain(|tip| new.contains(&tip.commit));

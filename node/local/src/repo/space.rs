@@ -56,6 +56,8 @@ impl ScratchDir {
 }
 
 impl Budget {
+    pub(super) const UNLIMITED: Self = Self(Footprint { bytes: u64::MAX, inodes: u64::MAX });
+
     /// Measures the room for a pack that is made in `scratch`, and stored in `destination`.
     pub(super) fn measure(scratch: &ScratchDir, destination: &Path) -> Self {
         let temporary = usable(scratch.path());

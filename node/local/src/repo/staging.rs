@@ -17,6 +17,8 @@ pub(super) struct Staged {
     pub(super) nested: Vec<PathBuf>,
     /// The files that did not fit, largest first.
     pub(super) oversized: Vec<PathBuf>,
+    /// The files that Git has skipped, such as those in `.GIT`.
+    pub(super) invalid: Vec<PathBuf>,
 }
 
 /// Chooses the files that fit.
@@ -34,21 +36,19 @@ pub(super) fn stage(git: &JailedGit, dir: &Path, index: &[IndexEntry], budget: B
     let sizes = list_sizes(git, dir)?;
     let mut selector = Selector { budget, sizes, tracked_dirs: tracked_dirs(index), rejected: Vec::new() };
 
-    let submodules = index.iter().filter(|entry| entry.is_submodule()).map(|entry| entry.path.clone());
-    let mut nested: Vec<_> = submodules.filter(|path| has_files(&dir.join(path))).collect();
-
     let changed = git.pipe(&["diff-files", "-z", "--name-only", "--ignore-submodules", "--diff-filter=d"], b"")?;
     selector.select(git::split_paths(&changed));
-    update_tracked(git, nested.iter().chain(&selector.rejected))?;
+    update_tracked(git, submodules(dir, index).iter().chain(&selector.rejected))?;
 
-    // Only now, because a directory may have replaced a tracked file.
+    // Only now, because a directory or a repository may have replaced a tracked file.
+    let mut nested = submodules(dir, &git.read_index()?);
     let (repositories, files): (Vec<_>, Vec<_>) =
         git.untracked()?.into_iter().partition(|path| git::is_repository(path));
     nested.extend(repositories);
-    add_untracked(git, &selector.select(files))?;
+    let invalid = add_untracked(git, &selector.select(files))?;
 
     let tree = ObjectId::parse(&git.run(&["write-tree", "--missing-ok"])?)?;
-    Ok(Staged { tree, nested, oversized: selector.into_rejected() })
+    Ok(Staged { tree, nested, oversized: selector.into_rejected(), invalid })
 }
 
 /// Returns the directories that have tracked files, with the empty path for the top.
@@ -101,6 +101,12 @@ impl Selector<'_> {
     }
 }
 
+/// Returns the submodules that have files.
+fn submodules(dir: &Path, index: &[IndexEntry]) -> Vec<PathBuf> {
+    let paths = index.iter().filter(|entry| entry.is_submodule()).map(|entry| entry.path.clone());
+    paths.filter(|path| has_files(&dir.join(path))).collect()
+}
+
 fn load_index(git: &JailedGit, index: &[IndexEntry]) -> anyhow::Result<()> {
     git.write_index(index)?;
 
@@ -139,10 +145,16 @@ fn update_tracked<'a>(git: &JailedGit, excluded: impl Iterator<Item = &'a PathBu
     git.pipe(&args, &git::join_paths(pathspecs)).map(drop)
 }
 
-fn add_untracked(git: &JailedGit, paths: &[PathBuf]) -> anyhow::Result<()> {
-    if !paths.is_empty() {
-        // With `--remove`, a file that a running guest has just deleted is not an error.
-        git.pipe(&["update-index", "--add", "--remove", "--replace", "-z", "--stdin"], &git::join_paths(paths))?;
+/// Adds sorted paths to the index, and returns those that Git has skipped without failing.
+fn add_untracked(git: &JailedGit, paths: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
+    if paths.is_empty() {
+        return Ok(Vec::new());
     }
-    Ok(())
+
+    // With `--remove`, a file that a running guest has just deleted is not an error.
+    git.pipe(&["update-index", "--add", "--remove", "--replace", "-z", "--stdin"], &git::join_paths(paths))?;
+
+    let mut skipped = git.untracked()?;
+    skipped.retain(|path| paths.binary_search(path).is_ok());
+    Ok(skipped)
 }

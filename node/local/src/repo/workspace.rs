@@ -52,6 +52,10 @@ pub(super) struct Record {
     pub(super) snapshot_commit: Option<ObjectId>,
     /// The latest such commit that the user has merged.
     pub(super) merged_commit: Option<ObjectId>,
+    /// The commit of `nova/NAME` at the latest fetch.
+    pub(super) fetched_commit: Option<ObjectId>,
+    /// The latest such commit that the user has applied as a patch.
+    pub(super) applied_commit: Option<ObjectId>,
 }
 
 impl Workspace {
