@@ -222,6 +222,8 @@ impl Host {
         command.env("NOVA_KERNEL", Path::new("/mnt/kernel/boot").join(kernel().file_name().unwrap()));
         // The test machine may lack KVM.
         command.env("NOVA_ALLOW_EMULATION", "1");
+        // conda-forge's Git has its system file in root's cache, which other users cannot read.
+        command.env("GIT_CONFIG_NOSYSTEM", "1");
         command.env("SSL_CERT_FILE", self.internet_dir().join("ca.pem"));
 
         if let Some(user) = self.user {

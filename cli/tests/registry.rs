@@ -259,9 +259,9 @@ fn follows_token_service_and_redirects() {
     });
 
     // A workload could be listening on the registry's port.
-    assert!(host.error("pull localhost:5001/app").contains("NOVA_PULL_HOSTS=127.0.0.1"));
+    assert!(host.error("pull localhost:5001/app").contains("NOVA_PULL_HOSTS=localhost"));
 
-    let pulled = host.output(host.command("pull localhost:5001/app").env("NOVA_PULL_HOSTS", "127.0.0.1"));
+    let pulled = host.output(host.command("pull localhost:5001/app").env("NOVA_PULL_HOSTS", "localhost,127.0.0.1"));
     assert_eq!(pulled.stdout.trim(), image_with("").id(), "{pulled:?}");
 }
 

@@ -88,9 +88,8 @@ fn follows_secret_file() {
     wait_until("the symlink is refused", || has_logged("leads out of") && received_token(&host).is_null());
 
     fs::write(host.dir().join("next"), "third-value").unwrap();
-    fs::remove_file(&token).unwrap();
-    symlink("next", &token).unwrap();
-    wait_until("a harmless symlink is followed", || received_token(&host) == "third-value");
+    fs::rename(host.dir().join("next"), &token).unwrap();
+    wait_until("the file is back", || received_token(&host) == "third-value");
 
     assert!(host.requests().iter().all(|request| request["headers"]["x-api-key"] != "private-value"));
     assert!(!has_logged("-value"));

@@ -20,8 +20,8 @@ use nova_proto::local::Notes;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2, readlinkat};
 use rustix::io::Errno;
 
-use super::git::{self, AUTHOR, AUTHOR_EMAIL, IndexEntry, ObjectId};
-use super::jail::JailedGit;
+use super::git::{self, IndexEntry, ObjectId};
+use super::jail::{AUTHOR, AUTHOR_EMAIL, JailedGit};
 use super::origin::Origin;
 use super::snapshot::{Snapshot, Source};
 use super::workspace::{Record, Workspace};

@@ -2,27 +2,17 @@
 
 use std::ffi::OsStr;
 use std::fmt;
-use std::fs::File;
-use std::io::{self, Seek, Write};
+use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::process::ExitStatus;
 
 use anyhow::{Context, ensure};
-use rustix::fs::{MemfdFlags, memfd_create};
 use serde::{Deserialize, Serialize};
 
-use super::jail::JailedGit;
+use super::jail::{GitError, JailedGit};
 
-/// A directory that does not exist.
-pub(super) const NO_DIR: &str = "/nonexistent";
-/// The author of commits that the user has not made.
-pub(super) const AUTHOR: &str = "nova";
-pub(super) const AUTHOR_EMAIL: &str = "nova@nova.invalid";
 /// The options with which `git ls-files` lists untracked files.
 pub(super) const UNTRACKED: [&str; 2] = ["--others", "--exclude-standard"];
-/// Maximum length of quoted error output, in characters.
-const MAX_ERROR_LEN: usize = 500;
 
 /// The hexadecimal SHA-1 or SHA-256 hash of an object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -38,15 +28,6 @@ pub(super) struct IndexEntry {
     pub(super) is_skipped: bool,
     /// Whether it has the assume-unchanged bit.
     pub(super) is_assumed: bool,
-}
-
-/// A command that has failed.
-#[derive(Debug, thiserror::Error)]
-#[error("git: {message}")]
-pub(super) struct GitError {
-    code: Option<i32>,
-    /// The end of its error output, which may quote a guest, with control characters escaped.
-    message: String,
 }
 
 impl JailedGit {
@@ -111,12 +92,6 @@ impl JailedGit {
     }
 }
 
-impl GitError {
-    pub(super) fn is_no_result(&self) -> bool {
-        self.code == Some(1)
-    }
-}
-
 impl ObjectId {
     pub(super) fn parse(text: &str) -> anyhow::Result<Self> {
         let is_valid = matches!(text.len(), 40 | 64) && text.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -152,28 +127,6 @@ impl IndexEntry {
             is_assumed: tag == "h",
         })
     }
-}
-
-pub(super) fn check_exit(status: ExitStatus, errors: &[u8]) -> Result<(), GitError> {
-    if status.success() {
-        return Ok(());
-    }
-
-    let text = String::from_utf8_lossy(errors).trim().replace("\n\t", " ").replace('\n', "; ");
-    let text = match text.char_indices().nth_back(MAX_ERROR_LEN) {
-        Some((start, _)) => format!("...{}", &text[start..]),
-        None if text.is_empty() => status.to_string(),
-        None => text,
-    };
-    Err(GitError { code: status.code(), message: nova_daemon::terminal::escape(&text).to_string() })
-}
-
-/// Returns a file to use as standard input. Unlike a pipe, it cannot deadlock with the output.
-pub(super) fn input_file(contents: &[u8]) -> io::Result<File> {
-    let mut file = File::from(memfd_create("input", MemfdFlags::CLOEXEC)?);
-    file.write_all(contents)?;
-    file.rewind()?;
-    Ok(file)
 }
 
 /// Returns whether a result of [`JailedGit::untracked`] is another repository.

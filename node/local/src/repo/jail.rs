@@ -2,7 +2,7 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, Read, Seek};
+use std::io::{self, Read, Seek, Write};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -14,12 +14,19 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use nova_agent::launch::{Jail, Launch, Role};
 use nova_daemon::files::{parent_dir, read_bounded};
+use rustix::fs::{MemfdFlags, memfd_create};
 
-use super::git::{self, AUTHOR, AUTHOR_EMAIL, NO_DIR};
 use super::space::DiskWatch;
 use crate::admin::poll;
 use crate::host;
 
+/// A directory that does not exist.
+pub(super) const NO_DIR: &str = "/nonexistent";
+/// The author of commits that the user has not made.
+pub(super) const AUTHOR: &str = "nova";
+pub(super) const AUTHOR_EMAIL: &str = "nova@nova.invalid";
+/// Maximum length of quoted error output, in characters.
+const MAX_ERROR_LEN: usize = 500;
 /// Default time allowed for one command, which may pack a long history.
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The same for a command that only lists settings, refs or the index. A FIFO can block it.
@@ -53,6 +60,15 @@ pub(super) struct JailedGit {
     options: Vec<String>,
     /// The command line of timeout(1), in a user namespace that can read the files of subordinate IDs.
     wrapper: Vec<OsString>,
+}
+
+/// A command that has failed.
+#[derive(Debug, thiserror::Error)]
+#[error("git: {message}")]
+pub(super) struct GitError {
+    code: Option<i32>,
+    /// The end of its error output, which may quote a guest, with control characters escaped.
+    message: String,
 }
 
 impl JailedGit {
@@ -97,7 +113,7 @@ impl JailedGit {
 
     /// Runs a command with `input`, and returns its output.
     pub(super) fn pipe(&self, args: &[&str], input: &[u8]) -> anyhow::Result<Vec<u8>> {
-        self.pipe_from_file(args, git::input_file(input)?)
+        self.pipe_from_file(args, input_file(input)?)
     }
 
     pub(super) fn pipe_from_file(&self, args: &[&str], input: File) -> anyhow::Result<Vec<u8>> {
@@ -109,7 +125,7 @@ impl JailedGit {
     pub(super) fn pipe_to_file(&self, args: &[&str], input: &[u8], dir: &Path) -> anyhow::Result<File> {
         let mut output = tempfile::tempfile_in(dir)?;
         let mut command = self.command("git", &self.options, args)?;
-        self.execute(command.stdin(git::input_file(input)?).stdout(output.try_clone()?))?;
+        self.execute(command.stdin(input_file(input)?).stdout(output.try_clone()?))?;
 
         output.rewind()?;
         Ok(output)
@@ -161,7 +177,7 @@ impl JailedGit {
             }
 
             let output = join(output)?;
-            git::check_exit(status?, &join(errors)?)?;
+            check_exit(status?, &join(errors)?)?;
             Ok(output)
         })
     }
@@ -177,6 +193,34 @@ impl JailedGit {
         })?;
         status.with_context(|| format!("git did not finish within {:?}", self.timeout))
     }
+}
+
+impl GitError {
+    pub(super) fn is_no_result(&self) -> bool {
+        self.code == Some(1)
+    }
+}
+
+pub(super) fn check_exit(status: ExitStatus, errors: &[u8]) -> Result<(), GitError> {
+    if status.success() {
+        return Ok(());
+    }
+
+    let text = String::from_utf8_lossy(errors).trim().replace("\n\t", " ").replace('\n', "; ");
+    let tail = match text.char_indices().nth_back(MAX_ERROR_LEN) {
+        Some((start, _)) => format!("...{}", &text[start..]),
+        None if text.is_empty() => status.to_string(),
+        None => text,
+    };
+    Err(GitError { code: status.code(), message: nova_daemon::terminal::escape(&tail).to_string() })
+}
+
+/// Returns a file to use as standard input. Unlike a pipe, it cannot deadlock with the output.
+fn input_file(contents: &[u8]) -> io::Result<File> {
+    let mut file = File::from(memfd_create("input", MemfdFlags::CLOEXEC)?);
+    file.write_all(contents)?;
+    file.rewind()?;
+    Ok(file)
 }
 
 fn join(reader: Option<ScopedJoinHandle<'_, io::Result<Vec<u8>>>>) -> anyhow::Result<Vec<u8>> {
@@ -205,7 +249,7 @@ mod tests {
         let errors = "warning: LF will be replaced\n".repeat(1000) + "fatal: no space\n";
         let tail = read_tail(errors.as_bytes()).unwrap();
 
-        let message = git::check_exit(ExitStatus::from_raw(128 << 8), &tail).unwrap_err().to_string();
+        let message = check_exit(ExitStatus::from_raw(128 << 8), &tail).unwrap_err().to_string();
         assert!(message.ends_with("fatal: no space") && message.len() < 600, "{message}");
     }
 }

@@ -11,8 +11,8 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, ensure};
 use nova_daemon::files::parent_dir;
 
-use super::git::{self, NO_DIR};
-use super::jail::JailedGit;
+use super::git;
+use super::jail::{JailedGit, NO_DIR, check_exit};
 use crate::host;
 
 /// The settings that decide whether a file has changed. The guest's copy has them too.
@@ -150,7 +150,7 @@ fn list_user_settings(file: Option<&Path>) -> anyhow::Result<Vec<Setting>> {
     command.args(["--get-regexp", r"^(core|includeif)\."]);
 
     let output = command.output().context("failed to run git; install it")?;
-    match git::check_exit(output.status, &output.stderr) {
+    match check_exit(output.status, &output.stderr) {
         Err(error) if !error.is_no_result() => Err(error.into()),
         _ => Ok(parse(&output.stdout)),
     }

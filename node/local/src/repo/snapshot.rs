@@ -166,7 +166,7 @@ impl Snapshot {
         let Source { workspace, record, dir, destination, .. } = source;
         let GuestState { objects, head, tips, index, mut omitted } = state;
 
-        let scratch_dir = ScratchDir::create(workspace)?;
+        let scratch_dir = ScratchDir::create(&workspace.home, workspace.dir())?;
         let budget = destination.map_or(Budget::UNLIMITED, |dir| Budget::measure(&scratch_dir, dir));
         let scratch = create_scratch(scratch_dir.path(), source, objects)?;
         let Staged { tree, nested, oversized, invalid } = staging::stage(&scratch, dir, &index, budget.for_files())?;

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use nova_images::space::Footprint;
 
-use super::workspace::Workspace;
 use crate::disk::{self, Resource};
+use crate::home::Home;
 use crate::trash;
 
 /// A tmpfs on every common distribution.
@@ -34,13 +34,13 @@ pub(super) struct DiskWatch<'a> {
 
 impl ScratchDir {
     /// Creates the directory in the workspace, whose lock the caller holds, or in memory if that disk is low.
-    pub(super) fn create(workspace: &Workspace) -> anyhow::Result<Self> {
-        let on_disk = workspace.dir().join("scratch");
+    pub(super) fn create(home: &Home, workspace_dir: &Path) -> anyhow::Result<Self> {
+        let on_disk = workspace_dir.join("scratch");
         trash::remove_tree(&on_disk)?;
 
         let mut builder = tempfile::Builder::new();
         builder.prefix("nova-fetch-").permissions(Permissions::from_mode(0o700));
-        if disk::is_low(&workspace.home)
+        if disk::is_low(home)
             && let Ok(in_memory) = builder.tempdir_in(MEMORY_DIR)
         {
             return Ok(Self(in_memory.keep().canonicalize()?));
