@@ -146,7 +146,7 @@ fn build_release() -> anyhow::Result<PathBuf> {
     paths::profile_dir("release")
 }
 
-/// Runs `cli/examples/bench_start`, and updates the report. The cases are `workload` and `node`.
+/// Runs `frontends/local/cli/examples/bench_start`, and updates the report. The cases are `workload` and `node`.
 fn start(args: &Args) -> anyhow::Result<ExitCode> {
     check_start()?;
     let mut bench = start_command("release", args.seconds.unwrap_or(6.0), args.rounds.unwrap_or(3))?;

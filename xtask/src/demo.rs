@@ -1,4 +1,5 @@
-//! `cargo xtask demo`: builds and runs the demo of a node (`tests/e2e/src/demo`), or of `nova` (`cli/examples/demo.rs`).
+//! `cargo xtask demo`: builds and runs the demo of a node (`tests/e2e/src/demo`), or of `nova`
+//! (`frontends/local/cli/examples/demo.rs`).
 
 use std::os::unix::process::CommandExt;
 use std::process::{Command, ExitCode};

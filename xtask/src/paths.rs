@@ -13,7 +13,7 @@ use crate::report;
 pub(crate) const GO_ENV: [(&str, &str); 2] =
     [("GOFLAGS", "-trimpath -buildvcs=false '-gcflags=all=-l -dwarf=false' -ldflags=-s"), ("CGO_CFLAGS", "-O0")];
 
-/// Selects every package except those in `kubernetes/`, whose dependencies take minutes to build.
+/// Selects every package except those of the Helm chart, whose dependencies take minutes to build.
 pub(crate) const WITHOUT_KUBERNETES: [&str; 4] =
     ["--workspace", "--exclude=nova-kube-*", "--exclude=nova-controller", "--exclude=nova-probe"];
 

@@ -9,8 +9,8 @@ use crate::source::{Source, contains_token, crate_sources, dependencies, documen
 const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 5] = [
     ("supervisor", &["nova-policy", "nova-profile", "nova-agent"]),
     ("syscall-supervisor", &["nova-engine", "nova-supervisor", "rustls"]),
-    ("node/agent", &["nova-engine", "nova-supervisor"]),
-    ("node/csi", &["nova-model", "nova-bundle"]),
+    ("frontends/agent/agent", &["nova-engine", "nova-supervisor"]),
+    ("frontends/kubernetes/csi", &["nova-model", "nova-bundle"]),
     ("relay-guest", &["nova-daemon", "rustls"]),
 ];
 
@@ -56,16 +56,16 @@ fn crate_dependencies_respect_layers() {
     }
 
     assert!(!dependencies("tests/programs").contains("nova-testkit"), "guest images must not include the test kit");
-    assert!(dependencies("node/agent").contains("jsonwebtoken"), "indirect dependencies are missing");
+    assert!(dependencies("frontends/agent/agent").contains("jsonwebtoken"), "indirect dependencies are missing");
 }
 
 #[test]
 fn only_kubernetes_crates_link_its_libraries() {
-    for dir in members().into_iter().filter(|dir| !dir.starts_with("kubernetes/") || dir == "kubernetes/supervisor") {
+    for dir in members().into_iter().filter(|dir| !dir.starts_with("frontends/kubernetes/")) {
         let linked = dependencies(&dir);
         assert!(!["kube", "k8s-openapi", "schemars"].iter().any(|name| linked.contains(*name)), "{dir}");
     }
-    assert!(dependencies("kubernetes/controller").contains("schemars"));
+    assert!(dependencies("frontends/kubernetes/controller").contains("schemars"));
 }
 
 #[test]

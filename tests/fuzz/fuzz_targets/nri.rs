@@ -2,7 +2,7 @@
 #![no_main]
 
 // Included by path, since depending on its crate would add the Kubernetes client to the instrumented build.
-#[path = "../../../kubernetes/agent/src/nri/frame.rs"]
+#[path = "../../../frontends/kubernetes/agent/src/nri/frame.rs"]
 mod frame;
 
 use frame::Decoder;

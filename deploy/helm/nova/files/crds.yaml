@@ -1,4 +1,4 @@
-# Generated from kubernetes/api by: NOVA_REGENERATE=1 cargo test -p nova-kube-api --test chart
+# Generated from frontends/kubernetes/api by: NOVA_REGENERATE=1 cargo test -p nova-kube-api --test chart
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition

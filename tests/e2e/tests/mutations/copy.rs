@@ -19,8 +19,12 @@ const MANIFEST: &str = "Cargo.toml";
 const EXCLUDED_DIRS: [&str; 2] = [".git", "target"];
 
 /// Sources that start our programs with a cleared environment, which would leave their guards enabled.
-const LAUNCHERS: [&str; 4] =
-    ["cli", "node/agent/src/launch/jailed.rs", "node/local/src/spawn.rs", "relay-guest/src/init/children.rs"];
+const LAUNCHERS: [&str; 4] = [
+    "cli",
+    "frontends/agent/agent/src/launch/jailed.rs",
+    "frontends/local/node/src/spawn.rs",
+    "relay-guest/src/init/children.rs",
+];
 
 /// The expression for a microVM's kernel command line. Linux passes an unknown `NAME=VALUE` in it to init's environment.
 const KERNEL_PARAMETERS: &str = "config.kernel_parameters()";

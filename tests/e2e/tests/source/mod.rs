@@ -67,7 +67,7 @@ fn strip_comments_and_tests(text: &str) -> String {
 pub(crate) fn crate_sources(dir: &str) -> Vec<Source> {
     let mut sources = Vec::new();
     // This crate links the supervisor's `main.rs` again.
-    let dir = if dir == "kubernetes/supervisor" { "supervisor" } else { dir };
+    let dir = if dir == "supervisor/kube" { "supervisor" } else { dir };
     collect(&root().join(dir).join("src"), &mut sources);
     assert!(!sources.is_empty(), "{dir} has no sources");
     sources
