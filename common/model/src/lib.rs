@@ -30,6 +30,7 @@ mod read;
 mod replicas;
 mod settings;
 pub mod spec;
+pub mod ssrf_guard;
 mod tenant;
 mod workload;
 pub mod yaml;

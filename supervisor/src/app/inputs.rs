@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use nova_daemon::component::Component;
 use nova_daemon::error_chain::{self, BoxError};
+use nova_model::ssrf_guard::AddressGuard;
 
 use super::trust::TrustManager;
 use crate::config::{Config, InterceptionConfig, Mode};
@@ -17,7 +18,6 @@ use crate::jwt::{JwksError, RefreshTiming, TokenIssuers};
 use crate::net::dns_health::DnsHealth;
 use crate::net::hosts::StaticHosts;
 use crate::net::name_servers::NameServers;
-use crate::net::ssrf_guard::AddressGuard;
 use crate::tls::Certificates;
 
 #[derive(Clone)]

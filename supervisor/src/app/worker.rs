@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_daemon::unix::UnixStream;
+use nova_model::ssrf_guard::AddressGuard;
 use tokio::net::TcpStream;
 
 use super::AppError;
@@ -24,7 +25,6 @@ use crate::net::addressing::Addressing;
 use crate::net::apps::AppSockets;
 use crate::net::dns::Resolver;
 use crate::net::guest::AppConnector;
-use crate::net::ssrf_guard::AddressGuard;
 use crate::policy::active::PolicyCell;
 use crate::proxy::accept::{EgressSocket, Service};
 use crate::proxy::egress::{Egress, PresenceSender};

@@ -1,10 +1,11 @@
 //! The `[[host_services]]` sections: addresses of the node that rules may grant by name.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use ipnet::IpNet;
 use nova_daemon::config::{Document, InvalidValueError};
 use nova_model::host::{HOST_SERVICE_SUFFIX, Host};
+use nova_model::ssrf_guard::{METADATA_V4, METADATA_V6};
 use toml::de::DeValue;
 
 use super::value;
@@ -15,17 +16,6 @@ const LINK_LOCAL_METADATA: [Ipv4Addr; 4] = [
     Ipv4Addr::new(169, 254, 170, 2),
     Ipv4Addr::new(169, 254, 0, 23),
     Ipv4Addr::new(169, 254, 42, 42),
-];
-/// Metadata services outside the link-local range: Azure and Alibaba Cloud.
-pub(crate) const METADATA_V4: [Ipv4Addr; 2] = [Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(100, 100, 100, 200)];
-/// Metadata services: AWS (instance metadata and pod credentials), Google, Scaleway, Oracle and Akamai.
-pub(crate) const METADATA_V6: [Ipv6Addr; 6] = [
-    Ipv6Addr::new(0xfd00, 0x0ec2, 0, 0, 0, 0, 0, 0x254),
-    Ipv6Addr::new(0xfd00, 0x0ec2, 0, 0, 0, 0, 0, 0x23),
-    Ipv6Addr::new(0xfd20, 0x00ce, 0, 0, 0, 0, 0, 0x254),
-    Ipv6Addr::new(0xfd00, 0x0042, 0, 0, 0, 0, 0, 0x42),
-    Ipv6Addr::new(0xfd00, 0x00c1, 0, 0, 0, 0, 0xa9fe, 0xa9fe),
-    Ipv6Addr::new(0xfd00, 0xa9fe, 0xa9fe, 0, 0, 0, 0, 1),
 ];
 
 /// One port of a host service.

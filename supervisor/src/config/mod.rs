@@ -26,7 +26,6 @@ use crate::identity::IdentityConfig;
 pub use credentials::{CredentialConfig, VaultConfig, VaultLogin};
 pub use egress::{EgressConfig, ProxyBypass, ProxyConfig, ProxyUrl};
 pub use host_services::HostService;
-pub(crate) use host_services::{METADATA_V4, METADATA_V6};
 pub use url::{ServiceTransport, ServiceUrl};
 
 /// Whether development-only features are allowed.

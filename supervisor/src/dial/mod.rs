@@ -35,6 +35,7 @@ use std::time::Duration;
 use nova_daemon::guest::GuestStream;
 use nova_engine::data::EgressTarget;
 use nova_engine::input::Direction;
+use nova_model::ssrf_guard::AddressGuard;
 use tokio::net::TcpStream;
 
 use self::http1_fallback::Http1FallbackCache;
@@ -52,7 +53,6 @@ use crate::limits::links::LinkPermit;
 use crate::net::addressing::Addressing;
 use crate::net::dns::Resolver;
 use crate::net::guest::AppConnector;
-use crate::net::ssrf_guard::AddressGuard;
 use crate::net::stream::Stream;
 use crate::net::{guest, outbound};
 use crate::protocol::framing::MessageLimits;

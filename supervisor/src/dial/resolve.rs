@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use nova_engine::data::EgressTarget;
 use nova_model::State;
 use nova_model::host::{Host, HostKind};
+use nova_model::ssrf_guard::{DestinationKind, ForbiddenReason};
 use nova_proto::ids::{SpiffeId, WorkloadKey};
 
 use super::failure::NO_READY_REPLICA;
@@ -21,7 +22,6 @@ use crate::limits::dns_cache::ResolvedName;
 use crate::net::addressing::{Addressing, host_ipv6_source};
 use crate::net::dns::{AddressFamilies, LookupError, WorkloadResolver};
 use crate::net::outbound;
-use crate::net::ssrf_guard::{DestinationKind, ForbiddenReason};
 use crate::reason::Reason;
 
 /// Maximum number of addresses attempted per dial. The SSRF guard still checks all of them.

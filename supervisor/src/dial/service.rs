@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use nova_engine::data::EgressTarget;
 use nova_model::host::{Host, HostKind};
+use nova_model::ssrf_guard::{DestinationKind, ForbiddenReason};
 
 use super::failure::NO_READY_REPLICA;
 use super::happy_eyeballs::shuffle;
@@ -14,7 +15,6 @@ use crate::authz::Permit;
 use crate::endpoint::owner::AddressOwner;
 use crate::endpoint::services::{Route, Service};
 use crate::net::outbound;
-use crate::net::ssrf_guard::{DestinationKind, ForbiddenReason};
 use crate::reason::Reason;
 
 /// Audit detail: the node's configuration has no host service with this name and port.

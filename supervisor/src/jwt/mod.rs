@@ -16,6 +16,7 @@ mod unverified;
 
 use std::sync::Arc;
 
+use nova_model::ssrf_guard::AddressGuard;
 use nova_proto::ids::SpiffeId;
 
 pub use error::TokenError;
@@ -26,7 +27,6 @@ pub use unverified::{MAX_TOKEN_LEN, UnverifiedToken};
 
 use crate::config::TokenConfig;
 use crate::identity::TokenKeys;
-use crate::net::ssrf_guard::AddressGuard;
 
 /// The set of trusted token issuers.
 #[derive(Default)]

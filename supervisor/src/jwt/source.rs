@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_daemon::file_watch;
+use nova_model::ssrf_guard::AddressGuard;
 use tokio::sync::watch;
 
 use super::keys::{JwksError, KeySet, KeyUse};
 use crate::config::KeySource;
 use crate::identity::TokenKeys;
 use crate::net::http_client::RemoteService;
-use crate::net::ssrf_guard::AddressGuard;
 use crate::policy::bundles::MAX_BUNDLE_BYTES;
 
 pub(super) enum JwksSource {

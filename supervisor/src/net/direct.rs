@@ -5,9 +5,8 @@ use std::path::Path;
 
 use nova_daemon::peer;
 use nova_daemon::unix::UnixStream;
+use nova_model::ssrf_guard::{AddressGuard, DestinationKind};
 use tokio::net::TcpStream;
-
-use super::ssrf_guard::{AddressGuard, DestinationKind};
 
 /// Connects to a configured host using the system resolver. The caller must apply a timeout.
 pub(crate) async fn connect_tcp(host: &str, port: u16) -> io::Result<TcpStream> {

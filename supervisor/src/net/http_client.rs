@@ -15,6 +15,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use nova_model::ssrf_guard::AddressGuard;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use rustls::sign::SingleCertAndKey;
@@ -27,7 +28,6 @@ use zeroize::Zeroizing;
 use crate::config::{ServiceTransport, ServiceUrl};
 use crate::identity::{RootSet, read_client_certificate};
 use crate::net::direct;
-use crate::net::ssrf_guard::AddressGuard;
 use crate::tls::{ALPN_HTTP1, ExternalRoots, TlsVersions, client_config_for_external};
 
 type Sender = http1::SendRequest<Full<Bytes>>;

@@ -1,4 +1,4 @@
-//! Socket creation, DNS resolution, routes and the SSRF guard.
+//! Socket creation, DNS resolution and routes.
 
 pub mod addressing;
 pub(crate) mod apps;
@@ -19,6 +19,5 @@ pub(crate) mod ping;
 pub mod routes;
 pub mod run_dir;
 pub(crate) mod slot;
-pub mod ssrf_guard;
 pub(crate) mod stream;
 pub(crate) mod udp;

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use jsonwebtoken::Algorithm;
 use nova_daemon::component::Component;
+use nova_model::ssrf_guard::AddressGuard;
 use nova_supervisor::config::{KeySource, ServiceTransport, ServiceUrl, TokenConfig};
 use nova_supervisor::identity::DevCa;
 use nova_supervisor::jwt::{RefreshTiming, TokenError, TokenIssuers};
-use nova_supervisor::net::ssrf_guard::AddressGuard;
 use nova_testkit::pki::LeafCert;
 use nova_testkit::tokens::{ISSUER, IssuerKey, now, service_a, sign};
 use nova_testkit::{TIMEOUT, read_raw_head, wait_until};

@@ -15,7 +15,7 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::sys::socket::SockaddrStorage;
-use nova_supervisor::net::ssrf_guard::{AddressGuard, DestinationKind, ForbiddenReason};
+use nova_model::ssrf_guard::{AddressGuard, DestinationKind, ForbiddenReason};
 use reqwest::blocking::{Client, RequestBuilder, Response};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::header::{ACCEPT, CONTENT_TYPE, LOCATION, RANGE};

@@ -8,7 +8,17 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-use crate::config::{METADATA_V4, METADATA_V6};
+/// Metadata services outside the link-local range: Azure and Alibaba Cloud.
+pub const METADATA_V4: [Ipv4Addr; 2] = [Ipv4Addr::new(168, 63, 129, 16), Ipv4Addr::new(100, 100, 100, 200)];
+/// Metadata services: AWS (instance metadata and pod credentials), Google, Scaleway, Oracle and Akamai.
+pub const METADATA_V6: [Ipv6Addr; 6] = [
+    Ipv6Addr::new(0xfd00, 0x0ec2, 0, 0, 0, 0, 0, 0x254),
+    Ipv6Addr::new(0xfd00, 0x0ec2, 0, 0, 0, 0, 0, 0x23),
+    Ipv6Addr::new(0xfd20, 0x00ce, 0, 0, 0, 0, 0, 0x254),
+    Ipv6Addr::new(0xfd00, 0x0042, 0, 0, 0, 0, 0, 0x42),
+    Ipv6Addr::new(0xfd00, 0x00c1, 0, 0, 0, 0, 0xa9fe, 0xa9fe),
+    Ipv6Addr::new(0xfd00, 0xa9fe, 0xa9fe, 0, 0, 0, 0, 1),
+];
 
 /// The kind of rule that authorized a dial, which determines the permitted address ranges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,7 +96,7 @@ impl AddressGuard {
     }
 
     /// Returns the IPv4 address that `address` stands for, or else `address` itself.
-    pub(crate) fn translate(&self, address: IpAddr) -> IpAddr {
+    pub fn translate(&self, address: IpAddr) -> IpAddr {
         match address {
             IpAddr::V6(v6) if let EmbeddedIpv4::V4(v4) = self.embedded_v4(v6) => v4.into(),
             _ => address,
@@ -94,12 +104,12 @@ impl AddressGuard {
     }
 
     /// Returns whether `address` is in an exempt lab range.
-    pub(crate) fn is_lab(&self, address: IpAddr) -> bool {
+    pub fn is_lab(&self, address: IpAddr) -> bool {
         self.lab.iter().any(|net| net.contains(&address))
     }
 
     /// Returns whether `address` is an IPv6 address that does not stand for an IPv4 one.
-    pub(crate) fn is_native_ipv6(&self, address: IpAddr) -> bool {
+    pub fn is_native_ipv6(&self, address: IpAddr) -> bool {
         matches!(address, IpAddr::V6(v6) if matches!(self.embedded_v4(v6), EmbeddedIpv4::None))
     }
 
