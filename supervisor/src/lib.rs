@@ -22,7 +22,6 @@ pub mod net;
 pub mod policy;
 pub mod protocol;
 pub mod proxy;
-pub mod reason;
 mod sync;
 pub mod tls;
 

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use nova_audit::Reason;
 use nova_daemon::guest::{AcceptOutcome, GuestSocket, HybridListener, UnknownGuests, VsockListener};
 use nova_daemon::pressure::AcceptBackoff;
 use nova_daemon::unix::UnixListener;
@@ -20,7 +21,6 @@ use crate::audit::{AuditSink, Record, RecordKind};
 use crate::endpoint::{Admission, Endpoint};
 use crate::policy::active::PolicyCell;
 use crate::proxy::accept::{EgressSocket, GuestConnection, Workers};
-use crate::reason::Reason;
 use crate::sync::lock;
 
 /// Maximum time that the endpoint's rate limit may delay a connection before it is rejected.

@@ -5,13 +5,13 @@ use std::fmt::Display;
 use std::ops::AddAssign;
 use std::time::Duration;
 
+use nova_audit::Reason;
 use nova_daemon::metrics::{Buckets, DecisionLatency, Histogram, MetricsSnapshot, WorkloadCounters};
 use nova_engine::input::Direction;
 use nova_proto::ids::WorkloadKey;
 
 use super::event::{AuditEvent, RecordKind, Verdict};
 use crate::limits::memory;
-use crate::reason::Reason;
 
 /// From a call to a local app to a slow download.
 const REQUEST_BUCKETS: Buckets = Buckets([

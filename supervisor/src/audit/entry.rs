@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use http::{HeaderMap, request};
+use nova_audit::Reason;
 use nova_engine::input::{Direction, Input};
 use nova_model::host::Authority;
 use nova_proto::ids::PodUid;
@@ -19,7 +20,6 @@ use crate::endpoint::EndpointSpec;
 use crate::endpoint::services::Route;
 use crate::protocol::framing::serialized_len;
 use crate::protocol::trace_context::TraceId;
-use crate::reason::Reason;
 
 /// Maximum addresses in a record besides the chosen one.
 const MAX_LISTED_ADDRESSES: usize = 8;

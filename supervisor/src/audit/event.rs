@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use nova_audit::Reason;
 use nova_engine::decision::DecisionReason;
 use nova_engine::input::{AuditFields, Direction, Input, Phase};
 use nova_model::host::Authority;
@@ -12,7 +13,6 @@ use serde::Serialize;
 
 use crate::endpoint::EndpointSpec;
 use crate::protocol::trace_context::TraceId;
-use crate::reason::Reason;
 
 /// The subject of an audit record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]

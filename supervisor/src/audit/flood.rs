@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use foldhash::fast::RandomState;
+use nova_audit::Reason;
 use nova_engine::input::Direction;
 use nova_proto::ids::PodUid;
 
@@ -16,7 +17,6 @@ use super::budget::{AuditBudgets, EndpointBudget};
 use super::event::{AuditEvent, RecordKind, Verdict};
 use crate::endpoint::EndpointSpec;
 use crate::limits::Source;
-use crate::reason::Reason;
 
 /// A denial counts once for every started multiple of this size.
 const BYTES_PER_DENIAL: usize = 512;

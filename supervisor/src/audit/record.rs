@@ -9,6 +9,7 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
+use nova_audit::Reason;
 use nova_engine::decision::Decision;
 use nova_engine::engine::Policy;
 use nova_engine::input::{Direction, Input, Phase};
@@ -17,7 +18,6 @@ use super::entry::Entry;
 use super::event::{RecordKind, Verdict};
 use super::sink::AuditSink;
 use crate::endpoint::EndpointSpec;
-use crate::reason::Reason;
 
 /// An open audit record. It starts as a denial with [`Reason::Aborted`], which is correct for a call that is cancelled
 /// early.

@@ -4,6 +4,7 @@
 //! host, the supervisor itself originates TLS to that host, the node agent lists the credential for the pod, and the
 //! node has a value that fits the form.
 
+use nova_audit::Reason;
 use nova_engine::data::{CredentialEntry, EgressTarget, UpstreamTls};
 use nova_engine::decision::Decision;
 use nova_engine::engine::Policy;
@@ -11,7 +12,6 @@ use nova_engine::input::{Direction, Input, Phase};
 
 use crate::credentials::{Credentials, GrantedCredential, Injection, InjectionError, UnavailableReason};
 use crate::endpoint::EndpointSpec;
-use crate::reason::Reason;
 
 /// The reason an allowed call cannot get its credential and is therefore denied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

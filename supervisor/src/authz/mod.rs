@@ -12,6 +12,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
+use nova_audit::Reason;
 use nova_engine::data::{AppCredentials, EgressTarget, UpstreamTls};
 use nova_engine::decision::{Decision, DecisionReason};
 use nova_engine::engine::{CaCertificates, Evaluator, Policy};
@@ -31,7 +32,6 @@ use crate::endpoint::services::Route;
 use crate::limits::memory::uncharged;
 use crate::net::stream::PlaintextProof;
 use crate::policy::active::PolicyCell;
-use crate::reason::Reason;
 
 /// Audit detail for an IP target that no `cidr` rule covers. Usually the app resolved an allowed name itself.
 const ADDRESS_WITHOUT_RULE: &str = "ip_target_no_cidr_rule";

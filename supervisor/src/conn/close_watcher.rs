@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
+use nova_audit::Reason;
 use nova_daemon::clock::Deadline;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until};
@@ -16,7 +17,6 @@ use crate::identity::PeerIdentity;
 use crate::limits::eviction::EvictionHandle;
 use crate::limits::memory;
 use crate::policy::active::PolicyCell;
-use crate::reason::Reason;
 use crate::sync::poll_on_wake;
 use crate::tls::PeerVerifier;
 

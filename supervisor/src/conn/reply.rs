@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body_util::Full;
+use nova_audit::{PublicReason, Reason};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde::Serialize;
 
@@ -11,7 +12,6 @@ use super::body::ResponseBody;
 use crate::audit::{Entry, next_decision_id};
 use crate::protocol::framing::RejectionDiagnostic;
 use crate::protocol::preamble::{REFUSAL, Refusal};
-use crate::reason::{PublicReason, Reason};
 
 /// Response header that carries the decision ID.
 pub(crate) const DECISION_ID: &str = "x-nova-decision-id";

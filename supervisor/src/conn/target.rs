@@ -4,12 +4,12 @@ use std::borrow::Cow;
 
 use http::uri::PathAndQuery;
 use http::{Method, Uri};
+use nova_audit::Reason;
 use nova_engine::method_guard;
 use nova_engine::path::CanonicalPath;
 
 use crate::audit::Record;
 use crate::protocol::framing::unescape_target;
-use crate::reason::Reason;
 
 /// Returns the canonical path of `uri`, noting any parse error in `record`. `*` is valid only for OPTIONS.
 ///

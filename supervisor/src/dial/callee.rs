@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue};
+use nova_audit::Reason;
 use nova_engine::input::Phase;
 use tokio::io::AsyncReadExt;
 
@@ -15,7 +16,6 @@ use crate::cause::log_cause;
 use crate::conn::reply::DECISION_ID;
 use crate::net::stream::{Stream, write_and_flush};
 use crate::protocol::preamble::{CALL_ID, Hello, REFUSAL, Refusal, Reply};
-use crate::reason::Reason;
 use crate::tls::{ALPN_NOVA, HandshakeError};
 
 /// Timeout for the callee's reply, which it sends within two seconds even if the connection is queued.

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use nova_audit::Reason;
 use nova_engine::data::EgressTarget;
 use tokio::net::TcpStream;
 
@@ -28,7 +29,6 @@ use crate::limits::addresses::{Address, AddressSet, REFRESH_INTERVAL};
 use crate::limits::circuit_breaker::{DestinationPermit, DialAttempt};
 use crate::limits::dial_queue::Ticket;
 use crate::net::stream::Stream;
-use crate::reason::Reason;
 
 /// How long an address may complete no handshake at all before the next one is tried as well.
 const HANDSHAKE_ATTEMPT_DELAY: Duration = Duration::from_secs(1);

@@ -3,13 +3,13 @@
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 
+use nova_audit::Reason;
 use nova_model::ssrf_guard::ForbiddenReason;
 
 use crate::cause::log_cause;
 pub use crate::limits::addresses::UpstreamDialError;
 use crate::net::dns::LookupError;
 use crate::net::outbound::ConnectError;
-use crate::reason::Reason;
 
 /// Audit detail for a workload address that cannot be used as the source, because its route is gone or it has moved to
 /// another node.

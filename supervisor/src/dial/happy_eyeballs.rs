@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use nova_audit::Reason;
 
 use super::UpstreamDialError;
-use crate::reason::Reason;
 
 /// The delay that RFC 8305 recommends.
 pub(super) const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);

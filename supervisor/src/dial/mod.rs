@@ -32,6 +32,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nova_audit::Reason;
 use nova_daemon::guest::GuestStream;
 use nova_engine::data::EgressTarget;
 use nova_engine::input::Direction;
@@ -56,7 +57,6 @@ use crate::net::guest::AppConnector;
 use crate::net::stream::Stream;
 use crate::net::{guest, outbound};
 use crate::protocol::framing::MessageLimits;
-use crate::reason::Reason;
 use crate::tls::{TlsVersions, TrustCell};
 
 pub use self::balance::Selection;

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use h2::client::{Builder, Connection, SendRequest};
 use h2::{Ping, PingPong};
 use http::uri::Scheme;
+use nova_audit::Reason;
 
 use super::balance::Peer;
 use super::keepalive::{Keepalive, KeepaliveAction, TICK_INTERVAL};
@@ -21,7 +22,6 @@ use crate::limits::memory;
 use crate::net::liveness::SendBacklog;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::protocol::framing::{CountedIo, OpenedStreams, PeerRole};
-use crate::reason::Reason;
 use crate::tls::{Callee, until_distrusted};
 
 /// Maximum concurrent streams per connection. The server may advertise a lower limit.

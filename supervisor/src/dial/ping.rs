@@ -3,12 +3,13 @@
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+use nova_audit::Reason;
+
 use super::{Dialer, UpstreamDialError};
 use crate::authz::Permit;
 use crate::cause::log_cause;
 use crate::endpoint::Endpoint;
 use crate::net::ping::{self, Ping, PingError};
-use crate::reason::Reason;
 
 impl Dialer {
     /// Pings the address in an ICMP permit from the caller's own address. Fails if the permit is not for ICMP, the

@@ -1,6 +1,7 @@
 //! Looks up SRV and TXT records for permits.
 
 use hickory_resolver::proto::rr::Record;
+use nova_audit::Reason;
 use nova_engine::data::EgressTarget;
 use nova_model::host::HostKind;
 
@@ -10,7 +11,6 @@ use crate::authz::Permit;
 use crate::endpoint::Endpoint;
 use crate::net::dns::LookupError;
 use crate::protocol::dns::Question;
-use crate::reason::Reason;
 
 /// Domains that the public DNS never delegates (RFC 6762 with its appendix G, and RFC 8375).
 const PRIVATE_DOMAINS: [&str; 8] =

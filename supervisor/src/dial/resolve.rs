@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nova_audit::Reason;
 use nova_engine::data::EgressTarget;
 use nova_model::State;
 use nova_model::host::{Host, HostKind};
@@ -22,7 +23,6 @@ use crate::limits::dns_cache::ResolvedName;
 use crate::net::addressing::{Addressing, host_ipv6_source};
 use crate::net::dns::{AddressFamilies, LookupError, WorkloadResolver};
 use crate::net::outbound;
-use crate::reason::Reason;
 
 /// Maximum number of addresses attempted per dial. The SSRF guard still checks all of them.
 pub(super) const MAX_DIAL_ADDRESSES: usize = 8;

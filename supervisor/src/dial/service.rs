@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
+use nova_audit::Reason;
 use nova_engine::data::EgressTarget;
 use nova_model::host::{Host, HostKind};
 use nova_model::ssrf_guard::{DestinationKind, ForbiddenReason};
@@ -15,7 +16,6 @@ use crate::authz::Permit;
 use crate::endpoint::owner::AddressOwner;
 use crate::endpoint::services::{Route, Service};
 use crate::net::outbound;
-use crate::reason::Reason;
 
 /// Audit detail: the node's configuration has no host service with this name and port.
 const NO_HOST_SERVICE: &str = "no_host_service";

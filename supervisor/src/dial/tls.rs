@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use nova_audit::Reason;
 use nova_engine::engine::CaCertificates;
 use nova_proto::ids::SpiffeId;
 use rustls::ClientConfig;
@@ -19,7 +20,6 @@ use crate::cause::log_cause;
 use crate::endpoint::Endpoint;
 use crate::identity::RootSet;
 use crate::net::stream::Stream;
-use crate::reason::Reason;
 use crate::tls::{
     ALPN_HTTP2, ALPN_NOVA, Callee, ExternalRoots, HandshakeError, TlsVersions, TrustCell, client_config_for_external,
     client_config_for_workload,

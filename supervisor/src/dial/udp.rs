@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use nova_audit::Reason;
+
 use super::{Dialer, UpstreamDialError, destination, destination_key, reserve_destination};
 use crate::audit::Record;
 use crate::authz::Permit;
@@ -10,7 +12,6 @@ use crate::endpoint::Endpoint;
 use crate::limits::circuit_breaker::DestinationPermit;
 use crate::limits::dial_queue::Ticket;
 use crate::net::udp::PeerSocket;
-use crate::reason::Reason;
 
 /// Audit detail: the destination must be reached through a parent proxy, which cannot carry UDP.
 const PROXY_NO_UDP: &str = "proxy_no_udp";

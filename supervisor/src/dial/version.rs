@@ -3,8 +3,7 @@
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderValue, Method, Request, Uri, Version, header};
 use hyper::body::Body;
-
-use crate::reason::Reason;
+use nova_audit::Reason;
 
 /// Converts to HTTP/1.1, with the authority in `Host` and an origin-form target.
 pub(super) fn to_http1<B: Body>(request: &mut Request<B>) -> Result<(), Reason> {

@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use nova_audit::Reason;
 use nova_daemon::token_bucket::TokenBucket;
 /// An endpoint's configuration, from the node agent or a file. [`Endpoint`] is its live state.
 pub use nova_model::Endpoint as EndpointSpec;
@@ -42,7 +43,6 @@ use crate::limits::links::LinkLimiter;
 use crate::limits::memory::EndpointMemory;
 use crate::limits::ping_limiter::PingLimiter;
 pub use crate::limits::ping_limiter::{MAX_OUTSTANDING_PINGS, PingPermit};
-use crate::reason::Reason;
 use crate::sync::lock;
 use crate::tls::SvidCell;
 

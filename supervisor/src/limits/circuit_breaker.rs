@@ -293,9 +293,9 @@ impl DialAttempt {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
+    use nova_audit::Reason;
 
     use super::*;
-    use crate::reason::Reason;
 
     const REFUSED: UpstreamDialError = UpstreamDialError { reason: Reason::UpstreamRefused, detail: "", addr: None };
 

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nova_audit::Reason;
 use nova_daemon::guest::{self, DialError, GuestAddress, GuestStream, Transport};
 use nova_model::{Backend, PortTarget};
 use nova_proto::broker::BrokerError;
@@ -17,7 +18,6 @@ use nova_proto::uds::SocketFile;
 
 use crate::endpoint::EndpointSpec;
 use crate::net::apps::AppSockets;
-use crate::reason::Reason;
 
 /// How long to wait for a node-local app whose accept backlog is full. Matches the time allowed for reaching a guest's
 /// relay.

@@ -10,8 +10,7 @@
 //! The caller sends no payload before the reply, so a refused connection can always be retried elsewhere.
 
 use http::{HeaderName, HeaderValue};
-
-use crate::reason::{PublicReason, Reason};
+use nova_audit::{PublicReason, Reason};
 
 /// Request header with the caller's decision ID.
 pub(crate) const CALL_ID: HeaderName = HeaderName::from_static("x-nova-call-id");

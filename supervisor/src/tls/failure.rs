@@ -3,11 +3,11 @@
 use std::io;
 use std::sync::Arc;
 
+use nova_audit::Reason;
 use nova_proto::ids::SpiffeId;
 use rustls::{AlertDescription, CertificateError, Error, OtherError};
 
 use crate::identity::{IdentifyError, LeafError};
-use crate::reason::Reason;
 
 /// The reason a TLS handshake failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error, strum::IntoStaticStr)]

@@ -6,12 +6,12 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nova_audit::Reason;
 use nova_model::{Backend, HealthCheck, Mode, Port, PortTarget, PortTls, Protocol};
 use nova_proto::ids::PortName;
 use nova_supervisor::dial;
 use nova_supervisor::endpoint::EndpointSpec;
 use nova_supervisor::net::guest::AppConnector;
-use nova_supervisor::reason::Reason;
 use nova_testkit::endpoint::spec;
 use nova_testkit::h2::{END_HEADERS, Event, H2Conn, HEADERS};
 use nova_testkit::{FakeGuest, GuestStream, TIMEOUT, hpack_encode, read_request, read_until, serve_ok, wait_until};

@@ -102,7 +102,7 @@ async fn keeps_serving_during_long_agent_outage() {
     for _ in 0..60 {
         tokio::time::sleep(Duration::from_mins(1)).await;
         // b's health flaps every minute.
-        let reason = nova_supervisor::reason::Reason::GuestRefused;
+        let reason = nova_audit::Reason::GuestRefused;
         let is_unhealthy =
             node.endpoint("b").status.load().as_ref().is_some_and(|status| status.phase.as_str() == "UNHEALTHY");
         node.plane.set_health("b", if is_unhealthy { Ok(()) } else { Err(reason) });

@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use nova_audit::Reason;
 use nova_proto::control as proto;
 use nova_proto::control::endpoint::Backend;
 use nova_proto::ids::PodUid;
 use nova_proto::phase::Phase;
 use nova_supervisor::control::{EndpointKey, EndpointResult, Timing, Update, convert};
 use nova_supervisor::endpoint::EndpointStage;
-use nova_supervisor::reason::Reason;
 use proptest::prelude::*;
 
 use crate::control_support::{TestNode, endpoint, fast_timing, port, until};

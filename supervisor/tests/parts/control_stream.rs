@@ -1,13 +1,13 @@
 //! The control service against a fake node agent and a fake data plane.
 
 use futures_util::FutureExt;
+use nova_audit::Reason;
 use nova_proto::admin::ProblemCode;
 use nova_proto::control as proto;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Phase, State};
 use nova_supervisor::control::{EndpointKey, Update, convert};
 use nova_supervisor::endpoint::EndpointStage;
-use nova_supervisor::reason::Reason;
 use tokio::io::AsyncReadExt;
 
 use crate::control_support::{

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use nova_audit::Reason;
 use nova_model::Port;
 use nova_proto::control as proto;
 use nova_supervisor::control::client::{AgentClient, InstanceInfo};
@@ -25,7 +26,6 @@ use nova_supervisor::net::guest::HealthError;
 use nova_supervisor::net::pair::InstancePair;
 use nova_supervisor::net::routes::RouteError;
 use nova_supervisor::net::run_dir::RunDir;
-use nova_supervisor::reason::Reason;
 pub(crate) use nova_testkit::fake_agent::{FakeNodeAgent, SESSION_TIMEOUT, Session, endpoint, port, remove, snapshot};
 use tokio::net::UnixListener;
 use tokio::sync::watch;

@@ -4,12 +4,12 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
+use nova_audit::Reason;
 use nova_engine::input::{Direction, Input};
 use nova_supervisor::audit::{AuditSink, Record, RecordKind};
 use nova_supervisor::authz::{Decider, Permit};
 use nova_supervisor::config::{AuditConfig, Mode, NodeConfig};
 use nova_supervisor::policy::bundles::FeedOutcome;
-use nova_supervisor::reason::Reason;
 use nova_testkit::bundles::{BundleFixture, NODE, ONLY_A, X_READS_A, now};
 use nova_testkit::endpoint::spec;
 use nova_testkit::wait_until;

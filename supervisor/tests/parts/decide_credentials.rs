@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use nova_audit::Reason;
 use nova_engine::data::NodeData;
 use nova_engine::input::{Direction, Input};
 use nova_engine::path::CanonicalPath;
@@ -9,7 +10,6 @@ use nova_model::host::Host;
 use nova_supervisor::audit::{Record, RecordKind};
 use nova_supervisor::endpoint::EndpointSpec;
 use nova_supervisor::policy::bundles::FeedOutcome;
-use nova_supervisor::reason::Reason;
 use nova_testkit::bundles::{BundleFixture, NODE, now};
 use nova_testkit::endpoint::spec;
 use serde_json::{Value, json};

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use nova_audit::Reason;
 use nova_supervisor::identity::{CertUsage, CrlSet, FederatedBundle, TrustBundles, identify};
-use nova_supervisor::reason::Reason;
 use nova_supervisor::tls::{HandshakeError, PeerVerifier, TrustCell};
 use nova_testkit::pki::{Ca, LeafCert, set_validity, uri};
 use rcgen::{BasicConstraints, IsCa, KeyUsagePurpose};

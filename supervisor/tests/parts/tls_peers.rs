@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use nova_audit::Reason;
 use nova_supervisor::identity::{CertUsage, RootSet, identify};
-use nova_supervisor::reason::Reason;
 use nova_supervisor::tls::{
     ExternalRoots, HandshakeError, SvidCell, TlsVersions, client_config_for_external, quickack,
 };

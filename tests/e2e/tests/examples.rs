@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
+use nova_audit::Reason;
 use nova_profile::SyscallReason;
 use nova_proto::phase::PhaseReason;
 use nova_supervisor::config::Config;
-use nova_supervisor::reason::Reason;
 use nova_testkit::programs::stdout_stderr;
 use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
 use strum::VariantNames;

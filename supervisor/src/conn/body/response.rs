@@ -11,6 +11,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Frame, SizeHint};
+use nova_audit::Reason;
 
 use super::{BodyError, RequestBodyMeter, UpstreamBody, is_out_of_memory};
 use crate::audit::SentRecord;
@@ -21,7 +22,6 @@ use crate::conn::timer::ConnectionTimer;
 use crate::credentials::{EchoError, EchoScanner, Secret};
 use crate::protocol::framing::{InsertQueue, MessageLimits, check_trailers};
 use crate::protocol::headers::strip_trailers;
-use crate::reason::Reason;
 
 /// The state of a connection's current exchange, shared between the connection and its bodies.
 #[derive(Default)]

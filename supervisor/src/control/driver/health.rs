@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nova_audit::Reason;
 use nova_model::{HealthCheck, Port};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
@@ -12,7 +13,6 @@ use crate::control::plane::DataPlane;
 use crate::control::state_machine::{Event, PortCheckError};
 use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::net::guest::HealthError;
-use crate::reason::Reason;
 
 /// Checks that may start in one turn of the event loop.
 const CHECKS_PER_TURN: usize = 32;

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use nova_audit::Reason;
 use nova_model::{HealthCheck, HealthPlan, PortTarget};
 use nova_proto::phase::{Phase, PhaseReason};
 use tokio::time::Instant;
@@ -11,7 +12,6 @@ use tokio::time::Instant;
 use super::events::{Action, Conditions, OpenError, PortCheckError, SvidStatus};
 use crate::control::plane::Timing;
 use crate::endpoint::{EndpointSpec, EndpointStage};
-use crate::reason::Reason;
 
 /// The `Running` state: schedules health checks and derives the endpoint's phase from the results.
 #[derive(Debug)]

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use nova_audit::Reason;
 use nova_proto::phase::{Phase, PhaseReason};
 use tokio::time::Instant;
 
 use crate::endpoint::{EndpointSpec, EndpointStage};
 use crate::net::routes::RouteError;
-use crate::reason::Reason;
 
 /// The state that the control service wants an endpoint to reach.
 #[derive(Debug, Clone)]

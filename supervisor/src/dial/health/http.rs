@@ -1,11 +1,11 @@
 //! HTTP health check. Sends a GET and reads only as far as the final status code.
 
+use nova_audit::Reason;
 use nova_daemon::guest::GuestStream;
 use tokio::io::AsyncReadExt;
 
 use super::check_failed;
 use crate::net::stream::write_and_flush;
-use crate::reason::Reason;
 
 /// Length of `HTTP/1.1 200`.
 const STATUS_PREFIX_LEN: usize = 12;

@@ -4,6 +4,7 @@ mod grpc;
 mod http;
 mod probe;
 
+use nova_audit::Reason;
 use nova_model::{Backend, HealthCheck, Port};
 use tracing::Instrument;
 
@@ -12,7 +13,6 @@ use crate::endpoint::EndpointSpec;
 use crate::net::guest::{AppConnector, HealthError};
 use crate::net::stream::write_and_flush;
 use crate::protocol::proxy_v2;
-use crate::reason::Reason;
 
 /// Checks one port. The app must accept a connection and pass the port's HTTP or gRPC check, if it has one.
 ///

@@ -11,6 +11,7 @@ use http::{Request, Uri};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use nova_audit::Reason;
 use nova_daemon::guest::GuestStream;
 use nova_model::{MAX_PROBE_SECONDS, PortTarget, Probe, ProbeKind};
 use tokio::io::{AsyncReadExt, Join, ReadHalf, Take, WriteHalf};
@@ -21,7 +22,6 @@ use super::{check_failed, grpc};
 use crate::dial::Dialer;
 use crate::endpoint::EndpointSpec;
 use crate::net::guest::AppConnector;
-use crate::reason::Reason;
 
 /// The kubelet's limit on requests per probe.
 const MAX_REQUESTS: usize = 10;

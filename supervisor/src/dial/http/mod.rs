@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use http::{Request, Response};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
+use nova_audit::Reason;
 use tracing::Instrument;
 
 use super::balance::Peer;
@@ -30,7 +31,6 @@ use crate::net::liveness::SendBacklog;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::protocol::framing::io::ValidatedIo;
 use crate::protocol::framing::{MessageLimits, OpenedStreams, RejectReason, ValidatorHandle};
-use crate::reason::Reason;
 use crate::tls::{Callee, until_distrusted};
 
 /// How long a pooled connection may take to finish its previous exchange before it is considered blocked on its peer.

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nova_audit::Reason;
 use rustls_pki_types::ServerName;
 use tokio::io::AsyncReadExt;
 use tokio_rustls::TlsConnector;
@@ -14,7 +15,6 @@ use super::{ParentProxy, ProxyFiles};
 use crate::cause::log_cause;
 use crate::dial::UpstreamDialError;
 use crate::net::stream::{Stream, write_and_flush};
-use crate::reason::Reason;
 use crate::tls::HandshakeError;
 
 /// Covers the TLS handshake with the proxy and the CONNECT exchange. Proxies dial the destination before they respond.

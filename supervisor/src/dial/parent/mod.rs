@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
+use nova_audit::Reason;
 use nova_daemon::component::{Component, ReloadError};
 use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch;
@@ -34,7 +35,6 @@ use crate::config::{EgressConfig, ProxyBypass, ProxyConfig, ProxyUrl};
 use crate::endpoint::Endpoint;
 use crate::identity::{IdentityError, RootSet};
 use crate::net::addressing::Addressing;
-use crate::reason::Reason;
 use crate::tls::{ALPN_HTTP1, ExternalRoots, TlsVersions, client_config_for_external};
 
 pub(super) use self::connect::open_tunnel;

@@ -13,7 +13,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::reason::Reason;
+use nova_audit::Reason;
+
 use crate::sync::lock;
 
 /// Maximum addresses in use per destination. A larger workload is served by a stable subset.

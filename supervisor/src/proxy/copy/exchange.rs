@@ -8,6 +8,7 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header
 use http_body_util::Full;
 use hyper::body::Body;
 use hyper::ext::ReasonPhrase;
+use nova_audit::Reason;
 
 use crate::audit::{AttemptRecord, Entry, Record, SentRecord, SkipAction};
 use crate::conn::body::{
@@ -25,7 +26,6 @@ use crate::limits::dial_queue::Ticket;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::protocol::framing::{MessageLimits, RejectReason, check_response};
 use crate::protocol::headers::{is_websocket_upgrade, set_websocket, strip_response_headers};
-use crate::reason::Reason;
 
 /// Maximum attempts for one request. Three replicas may fail at once, for example with their node.
 const MAX_ATTEMPTS: usize = 4;

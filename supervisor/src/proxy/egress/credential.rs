@@ -8,6 +8,7 @@ use std::time::SystemTime;
 
 use http::request::Parts;
 use http::{HeaderValue, Request, header};
+use nova_audit::Reason;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::GuestConnection;
@@ -17,7 +18,6 @@ use crate::authz::Permit;
 use crate::conn::body::{BufferBodyError, RequestBody};
 use crate::credentials::{BodyAction, Injection, InjectionError, Secret, find_in_head};
 use crate::proxy::copy::ForwardRequest;
-use crate::reason::Reason;
 
 const PLACEHOLDER_MESSAGE: &str = "the request has a secret's placeholder that is not replaced for this host, or not \
     in this header or parameter; if the app has saved the placeholder, check that the workload still has that secret";

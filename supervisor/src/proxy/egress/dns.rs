@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use hickory_resolver::proto::op::ResponseCode;
 use hickory_resolver::proto::rr::{Name, Record as DnsRecord, RecordType};
+use nova_audit::{PublicReason, Reason};
 use nova_engine::input::Input;
 use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
@@ -23,7 +24,6 @@ use crate::audit::Record;
 use crate::authz::{Answer, Zone};
 use crate::net::stream::{Stream, write_and_flush};
 use crate::protocol::dns::{AddressQuestion, GuestQuery, MAX_QUERY_LEN, Question};
-use crate::reason::{PublicReason, Reason};
 
 /// Timeout for reading the query, and for writing the response.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);

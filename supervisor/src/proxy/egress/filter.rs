@@ -2,6 +2,7 @@
 
 use http::Method;
 use http::request::Parts;
+use nova_audit::Reason;
 use nova_engine::data::{AppCredentials, CredentialForm, EgressTarget, NodeData};
 use nova_engine::input::{FilteredContent, Input};
 
@@ -9,7 +10,6 @@ use crate::audit::Record;
 use crate::authz::Permit;
 use crate::conn::body::InboundBody;
 use crate::credentials::{CredentialFilter, CredentialLocation};
-use crate::reason::Reason;
 
 const GET_BODY_MESSAGE: &str = "a GET or HEAD request to this host cannot have a body; for nova run, grant the request \
     with --allow instead of a preset; otherwise remove `get_body: deny` from the rule";

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use nova_audit::Reason;
 use nova_engine::input::Input;
 use nova_proto::icmp::{Echo, MESSAGE_LEN, Message};
 use tokio::io::AsyncReadExt;
@@ -26,7 +27,6 @@ use crate::conn::CloseWatcher;
 use crate::dial::PendingPing;
 use crate::endpoint::{EndpointStage, MAX_OUTSTANDING_PINGS, PingPermit};
 use crate::net::stream::{Stream, write_and_flush};
-use crate::reason::Reason;
 
 /// The only supported ICMP message type.
 const ECHO: &str = "echo";

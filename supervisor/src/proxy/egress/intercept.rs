@@ -11,6 +11,7 @@
 use std::io;
 use std::time::Duration;
 
+use nova_audit::Reason;
 use nova_model::host::Host;
 use rustls::{AlertDescription, Error};
 use tokio::io::AsyncReadExt;
@@ -24,7 +25,6 @@ use crate::cause::log_cause;
 use crate::endpoint::HandshakeKind;
 use crate::net::stream::{PrefixedStream, Stream, write_and_flush};
 use crate::protocol::client_hello::{self, HelloOutcome, read_client_hello};
-use crate::reason::Reason;
 use crate::tls::{ALPN_HTTP1, ALPN_HTTP1_0, ALPN_HTTP2};
 
 /// Timeout applied separately to the ClientHello and to the handshake. It is nginx's, because a busy single-threaded

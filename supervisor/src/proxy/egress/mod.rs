@@ -36,6 +36,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use nova_audit::Reason;
 use nova_daemon::guest::{self, ReceiveHelloError};
 use nova_daemon::unix::UnixStream;
 use nova_engine::data::pod_subject;
@@ -60,7 +61,6 @@ use crate::net::stream::{PrefixedStream, Stream};
 use crate::policy::active::PolicyCell;
 use crate::proxy::accept::EgressSocket;
 use crate::proxy::serve::{WorkerContext, drain_grace_period};
-use crate::reason::Reason;
 use crate::tls::LeafCache;
 
 /// How long a connection waits for its endpoint's first SVID. The SPIRE agent polls for new entries every 5 s.

@@ -4,6 +4,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use nova_audit::{PublicReason, Reason};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tracing::Instrument;
 
@@ -11,7 +12,6 @@ use super::{GuestConnection, http, tunnel};
 use crate::cause::log_cause;
 use crate::net::stream::{PrefixedStream, write_and_flush};
 use crate::protocol::socks5::{self, COMMAND_NOT_SUPPORTED, GENERAL_FAILURE, ParseStatus, VERSION};
-use crate::reason::{PublicReason, Reason};
 
 /// Timeout for the whole negotiation.
 const NEGOTIATION_TIMEOUT: Duration = Duration::from_secs(10);

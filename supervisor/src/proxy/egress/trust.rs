@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use nova_audit::Reason;
 use nova_engine::data::pod_subject;
 use nova_engine::engine::Policy;
 use nova_proto::trust::{self, INSTALLED, NOT_INSTALLED};
@@ -21,7 +22,6 @@ use crate::conn::Accepted;
 use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
 use crate::identity::{PodCa, TrustSnapshot};
 use crate::net::stream::{Stream, write_and_flush};
-use crate::reason::Reason;
 
 /// Write timeout. A guest that does not read the update in time reconnects.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -12,6 +12,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use nova_audit::{PublicReason, Reason};
 use nova_engine::input::Input;
 use nova_model::host::Authority;
 use nova_proto::hello::HelloStatus;
@@ -33,7 +34,6 @@ use crate::limits::flow::Flow;
 use crate::net::stream::{Stream, write_and_flush};
 use crate::net::udp::PeerSocket;
 use crate::proxy::copy::CopyLimits;
-use crate::reason::{PublicReason, Reason};
 
 /// Closes a flow without datagrams for this long, which is the minimum for NAT mappings (RFC 4787, section 4.3).
 const IDLE_TIMEOUT: Duration = Duration::from_mins(2);

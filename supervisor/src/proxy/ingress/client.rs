@@ -3,12 +3,12 @@
 use std::pin::Pin;
 use std::time::Duration;
 
+use nova_audit::Reason;
 use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
 
 use crate::net::stream::{Stream, write_and_flush};
 use crate::protocol::preamble::{Hello, Refusal, Reply};
-use crate::reason::Reason;
 
 /// Maximum time for which the reply is withheld while the connection to the app is queued. The queues have longer
 /// timeouts than the caller's dial.

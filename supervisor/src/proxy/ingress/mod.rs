@@ -26,6 +26,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use nova_audit::Reason;
 use nova_engine::input::{Direction, Input, Peer};
 use nova_model::{Mode, Protocol};
 use tokio::net::TcpStream;
@@ -49,7 +50,6 @@ use crate::net::addressing::Addressing;
 use crate::net::stream::Stream;
 use crate::policy::active::PolicyCell;
 use crate::proxy::serve::WorkerContext;
-use crate::reason::Reason;
 use crate::tls::{Certificates, PeerIdentity, PeerVerifier};
 
 /// The inbound proxy for one data-plane thread.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::StatusCode;
+use nova_audit::Reason;
 use nova_engine::input::Direction;
 use nova_model::Probe;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -20,7 +21,6 @@ use crate::audit::{Record, RecordKind};
 use crate::endpoint::Endpoint;
 use crate::endpoint::port::OpenPort;
 use crate::net::stream::Stream;
-use crate::reason::Reason;
 
 /// Timeout for reading the request, and for writing the response.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
+use nova_audit::Reason;
 use nova_daemon::guest::GuestStream;
 use rustls::ProtocolVersion;
 
@@ -22,7 +23,6 @@ use crate::net::stream::{Stream, write_and_flush};
 use crate::protocol::preamble::Reply;
 use crate::protocol::proxy_v2;
 use crate::proxy::copy::{CopyLimits, copy_bidirectional};
-use crate::reason::Reason;
 use crate::tls::ALPN_NOVA;
 
 /// Timeout for writing the PROXY protocol header. It is a few hundred bytes on a new connection, so the write only

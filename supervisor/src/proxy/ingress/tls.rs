@@ -14,6 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use nova_audit::Reason;
 use nova_model::{Mode, Port, Protocol};
 use rustls::ServerConfig;
 use rustls::server::{Acceptor, ClientHello};
@@ -29,7 +30,6 @@ use crate::endpoint::{Endpoint, HandshakeKind};
 use crate::net::stream::Stream;
 use crate::protocol::framing::lingering_close;
 use crate::protocol::preamble::{HELLO_LEN, Hello};
-use crate::reason::Reason;
 use crate::tls::{
     ALPN_HTTP1, ALPN_HTTP1_0, ALPN_HTTP2, ALPN_NOVA, Certificates, ClientAuth, HandshakeError, PeerIdentity,
     PeerVerifier, SvidCell, TlsVersions, peer_identity, port_config, quickack,

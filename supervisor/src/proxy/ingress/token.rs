@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use http::{HeaderMap, HeaderValue, header};
+use nova_audit::Reason;
 use nova_engine::input::Input;
 use nova_engine::reference::port_tables;
 
@@ -24,7 +25,6 @@ use crate::audit::Record;
 use crate::authz::Permit;
 use crate::endpoint::EndpointSpec;
 use crate::jwt::{TokenError, TokenIssuers, VerifiedToken};
-use crate::reason::Reason;
 
 const BEARER_SCHEME: &str = "bearer";
 

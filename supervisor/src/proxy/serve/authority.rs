@@ -4,9 +4,8 @@ use std::cell::RefCell;
 use std::rc::Rc;
 
 use http::HeaderValue;
+use nova_audit::Reason;
 use nova_model::host::Authority;
-
-use crate::reason::Reason;
 
 /// A request authority in raw, parsed and canonical form.
 pub struct ParsedAuthority {

@@ -7,6 +7,7 @@ use futures_util::task::AtomicWaker;
 use http::StatusCode;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use nova_audit::Reason;
 
 use super::{ProtocolViolation, ProxySide};
 use crate::audit::{AttemptRecord, SentRecord};
@@ -16,7 +17,6 @@ use crate::credentials;
 use crate::net::stream::PrefixedStream;
 use crate::protocol::framing::io::ValidatedIo;
 use crate::protocol::framing::{RejectionDiagnostic, ValidatorHandle};
-use crate::reason::Reason;
 
 /// Ends a request without a response, because the client disconnected mid-request or should observe the abort directly.
 ///

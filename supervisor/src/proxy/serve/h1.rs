@@ -13,6 +13,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use nova_audit::Reason;
 use tokio::time::Instant;
 
 use super::graceful::{GracefulShutdown, until_idle};
@@ -26,7 +27,6 @@ use crate::net::stream::PrefixedStream;
 use crate::protocol::framing::InsertQueue;
 use crate::protocol::framing::io::ValidatedIo;
 use crate::protocol::headers::wants_trailers;
-use crate::reason::Reason;
 
 /// How long a connection is idle before hyper is dropped, which frees at least 16 KiB of buffers.
 const RELEASE_DELAY: Duration = Duration::from_secs(1);

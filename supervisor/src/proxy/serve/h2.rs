@@ -17,6 +17,7 @@ use futures_util::stream::FuturesUnordered;
 use h2::server::{Builder, Connection, SendResponse};
 use h2::{Reason as ErrorCode, RecvStream};
 use http::{Request, StatusCode};
+use nova_audit::Reason;
 use tokio::task::coop;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
@@ -31,7 +32,6 @@ use crate::net::stream::PrefixedStream;
 use crate::protocol::framing::{
     CountedIo, FloodReason, FloodSignal, PeerRole, RejectReason, RejectedStreams, ResetBudget, StreamRejection,
 };
-use crate::reason::Reason;
 use crate::sync::WakeFilter;
 
 /// Matches the default of Go's HTTP/2 server. Some clients, such as Java's, fail instead of queueing when they reach

@@ -1,6 +1,7 @@
 //! Request head validation and rewriting, shared by ingress and egress.
 
 use http::{HeaderValue, Method, Uri, Version, header, request};
+use nova_audit::Reason;
 use nova_engine::input::{Input, McpMessage};
 use nova_engine::method_guard;
 use nova_engine::path::CanonicalPath;
@@ -11,7 +12,6 @@ use crate::conn::body::{BodyRules, InboundBody};
 use crate::dial::UpstreamProtocol;
 use crate::protocol::framing::{MessageLimits, RejectionDiagnostic, escape_target};
 use crate::protocol::{framing, headers};
-use crate::reason::Reason;
 
 /// Applies to an HTTP/2 request the checks that the validator applies to HTTP/1 on the wire.
 ///

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use http::{HeaderValue, Request, Response, StatusCode, header, request};
+use nova_audit::{PublicReason, Reason};
 use nova_engine::input::McpMessage;
 use serde_json::Value;
 use tokio::time::timeout;
@@ -14,7 +15,6 @@ use crate::audit::{AttemptRecord, Record};
 use crate::conn::body::{BufferBodyError, InboundBody, RequestBody, ResponseBody};
 use crate::conn::reply::{ErrorFormat, error_response, json_response};
 use crate::protocol::mcp::{self, McpError, McpRequest};
-use crate::reason::{PublicReason, Reason};
 
 /// A request whose decision depends on its body.
 pub struct DeferredRequest {

@@ -31,6 +31,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use http::{Method, Request, Response, Uri, request};
+use nova_audit::Reason;
 use tracing::Instrument;
 
 use self::call::PendingUpgrade;
@@ -49,7 +50,6 @@ use crate::net::stream::{PrefixedStream, Stream};
 use crate::policy::active::PolicyCell;
 use crate::protocol::framing::{RejectionDiagnostic, unescape_target};
 use crate::proxy::copy::{self, ForwardRequest, SwitchedUpstream};
-use crate::reason::Reason;
 
 pub use self::authority::{AuthorityCache, ParsedAuthority};
 pub use self::call::{CallState, NoResponseError};

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use nova_audit::Reason;
 use tokio::io::AsyncReadExt;
 use tokio::time::{Instant, timeout};
 
@@ -11,7 +12,6 @@ use super::graceful::drain_grace_period;
 use crate::cause::log_cause;
 use crate::conn::{CloseWatcher, ConnectionEvent};
 use crate::net::stream::PrefixedStream;
-use crate::reason::Reason;
 use crate::tls::{ALPN_HTTP1, ALPN_HTTP2};
 
 /// The HTTP/2 connection preface (RFC 9113, section 3.4), which no HTTP/1 request starts with.

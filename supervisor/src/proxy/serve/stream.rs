@@ -11,13 +11,13 @@ use h2::server::SendResponse;
 use h2::{Reason as ErrorCode, SendStream};
 use http::{Method, Request, Response, StatusCode, header};
 use hyper::body::Body;
+use nova_audit::Reason;
 use tokio::time::timeout;
 
 use super::unserved::UnservedGuard;
 use super::{CallState, DeferredRequest, NoResponseError, PrepareError, ProxySide, forward, mcp};
 use crate::cause::log_cause;
 use crate::conn::body::{InboundBody, ResponseBody, StreamDrain, is_bodiless};
-use crate::reason::Reason;
 
 /// Maximum send capacity reserved at a time, in bytes, so that other streams can use the rest of the connection window.
 const MAX_CHUNK_LEN: usize = 16 * 1024;

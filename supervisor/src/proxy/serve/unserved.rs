@@ -4,10 +4,10 @@
 use std::rc::Rc;
 
 use http::Method;
+use nova_audit::Reason;
 
 use super::{CallState, ProxySide};
 use crate::conn::body::InFlight;
-use crate::reason::Reason;
 
 /// Audit detail for an unprocessed request.
 const DETAIL_UNSERVED: &str = "unserved";

@@ -3,6 +3,7 @@
 //! The handshake is forwarded as HTTP. After the upstream's 101, bytes are copied in both directions under the same
 //! permit, and audited as one `open` and one `close` record.
 
+use nova_audit::Reason;
 use tracing::Instrument;
 
 use super::ProxySide;
@@ -11,7 +12,6 @@ use crate::authz::until_revoked;
 use crate::conn::{CloseWatcher, into_raw_stream};
 use crate::jwt::TokenError;
 use crate::proxy::copy::{CopyLimits, copy_bidirectional};
-use crate::reason::Reason;
 use crate::tls::until_distrusted;
 
 /// Copies between the upgraded connections until one closes or the authorization ends.

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use nova_audit::Reason;
 use nova_model::State;
 use nova_proto::control as proto;
 use nova_proto::control::endpoint::Backend as ProtoBackend;
@@ -10,7 +11,6 @@ use super::super::*;
 use crate::control::convert;
 use crate::endpoint::EndpointSpec;
 use crate::net::routes::RouteError;
-use crate::reason::Reason;
 
 pub(super) fn timing() -> Timing {
     Timing { abort_timeout: Duration::from_millis(200), ..Timing::default() }

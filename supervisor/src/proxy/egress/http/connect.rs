@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use http::{HeaderValue, Request, Response, header};
 use http_body_util::Full;
+use nova_audit::Reason;
 use nova_model::host::Authority;
 use tracing::Instrument;
 
@@ -16,7 +17,6 @@ use crate::conn::{into_raw_stream, until_close_deadline};
 use crate::limits::memory;
 use crate::proxy::egress::{GuestConnection, tunnel};
 use crate::proxy::serve::CallState;
-use crate::reason::Reason;
 
 /// Authorizes a CONNECT request by its target (`Host` is ignored), dials, responds, and spawns a task for the tunnel.
 pub(super) async fn handle(

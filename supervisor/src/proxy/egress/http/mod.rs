@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use http::{Request, Response};
+use nova_audit::Reason;
 use tracing::Instrument;
 
 use super::tunnel::{self, OpenTunnel, TunnelTarget};
@@ -27,7 +28,6 @@ use crate::limits::flow::Flow;
 use crate::net::stream::{PlaintextProof, PrefixedStream, Stream};
 use crate::proxy::copy::ForwardRequest;
 use crate::proxy::serve::{self, AuthorityCache, CallState, PrepareError, PreparedRequest, ProxySide, Unprepared};
-use crate::reason::Reason;
 
 /// Determines which destinations a connection's requests may target.
 pub(super) enum HttpMode {

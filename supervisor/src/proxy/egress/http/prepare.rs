@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue, Request, Uri, Version, header, request};
+use nova_audit::Reason;
 use nova_engine::data::{EgressTarget, Specificity};
 use nova_engine::input::Input;
 use nova_engine::path::CanonicalPath;
@@ -28,7 +29,6 @@ use crate::proxy::serve::{
     CallState, DeferredRequest, ParsedAuthority, PrepareError, PreparedRequest, RequestSummary, Unprepared, body_rules,
     check_fields, is_websocket_upgrade, method_override, request_input, rewrite_target, scheme_uses_tls,
 };
-use crate::reason::Reason;
 
 impl Connection {
     /// Validates, authorizes and rebuilds a request, so that exactly the authorized request is sent.

@@ -1,5 +1,6 @@
 //! Tunnels governed by HTTP rules. The app must send cleartext, or TLS that a rule allows the supervisor to intercept.
 
+use nova_audit::Reason;
 use nova_engine::input::Input;
 use nova_engine::transport::TunnelRules;
 use nova_model::host::Host;
@@ -11,7 +12,6 @@ use crate::audit::Record;
 use crate::net::stream::PrefixedStream;
 use crate::protocol::client_hello::HANDSHAKE;
 use crate::proxy::egress::{GuestConnection, intercept, unless_drained};
-use crate::reason::Reason;
 
 /// Returns the app's stream with at least one byte of plaintext buffered.
 ///

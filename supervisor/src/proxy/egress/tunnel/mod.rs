@@ -14,6 +14,7 @@ mod sni_check;
 
 use std::sync::Arc;
 
+use nova_audit::Reason;
 use nova_engine::data::EgressTarget;
 use nova_engine::input::Input;
 use nova_engine::transport::TunnelRules;
@@ -26,7 +27,6 @@ use super::route::authorized;
 use crate::audit::Record;
 use crate::authz::Permit;
 use crate::net::stream::{PrefixedStream, Stream};
-use crate::reason::Reason;
 
 /// Audit detail: the Service has no endpoints.
 const NO_ENDPOINTS: &str = "no_endpoints";

@@ -1,5 +1,6 @@
 //! Opaque tunnels: the opening bytes are checked for SNI, then everything is copied under one permit.
 
+use nova_audit::Reason;
 use nova_engine::data::EgressTarget;
 use nova_model::host::Host;
 
@@ -13,7 +14,6 @@ use crate::net::stream::{PrefixedStream, Stream};
 use crate::protocol::client_hello::{self, ExpectedTls, SniError};
 use crate::proxy::copy::{CopyLimits, copy_bidirectional};
 use crate::proxy::egress::GuestConnection;
-use crate::reason::Reason;
 use crate::tls::until_distrusted;
 
 pub(super) async fn run(

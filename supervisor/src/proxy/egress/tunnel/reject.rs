@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use nova_audit::Reason;
 use rustls::AlertDescription;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -9,7 +10,6 @@ use crate::audit::Entry;
 use crate::conn::reply::raw_error_response;
 use crate::net::stream::Stream;
 use crate::protocol::client_hello;
-use crate::reason::Reason;
 
 /// Timeout for delivering the error to the app.
 const REJECT_TIMEOUT: Duration = Duration::from_secs(1);

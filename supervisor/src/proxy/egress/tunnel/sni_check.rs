@@ -4,6 +4,7 @@
 use std::io;
 use std::time::Duration;
 
+use nova_audit::Reason;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep;
 
@@ -12,7 +13,6 @@ use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::net::stream::{PrefixedStream, Stream, write_and_flush};
 use crate::protocol::client_hello::{ExpectedTls, SniError, SniTracker};
 use crate::proxy::copy::{CopyLimits, CopySide};
-use crate::reason::Reason;
 
 /// How long to withhold a likely ClientHello prefix while waiting for the rest, so that the upstream normally sees no
 /// part of a rejected one. It is then forwarded, in case it is a complete message of another protocol.

@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use http::{HeaderValue, Request};
+use nova_audit::Reason;
 use nova_daemon::clock::Deadline;
 use nova_engine::input::Direction;
 use nova_model::Port;
@@ -35,7 +36,6 @@ use crate::protocol::framing::MessageLimits;
 use crate::protocol::preamble::{Hello, Reply};
 use crate::proxy::copy::ForwardRequest;
 use crate::proxy::serve::{self, AuthorityCache, CallState, PrepareError, PreparedRequest, ProxySide, Unprepared};
-use crate::reason::Reason;
 
 /// Per-connection state shared by all requests.
 struct Connection<'a> {

@@ -4,6 +4,7 @@ use std::rc::Rc;
 
 use http::uri::Scheme;
 use http::{Request, Version, header, request};
+use nova_audit::Reason;
 use nova_model::host::Authority;
 
 use super::Connection;
@@ -21,7 +22,6 @@ use crate::proxy::serve::{
     CallState, DeferredRequest, ParsedAuthority, PrepareError, PreparedRequest, Unprepared, body_rules, check_fields,
     is_websocket_upgrade, method_override, request_input, rewrite_target,
 };
-use crate::reason::Reason;
 
 impl Connection<'_> {
     /// Validates and authorizes a request, then rebuilds it from the authorized values so that the app receives exactly

@@ -297,7 +297,7 @@ impl PublicReason {
     }
 
     /// Returns the gRPC status code.
-    pub(crate) fn grpc_status(self) -> u16 {
+    pub fn grpc_status(self) -> u16 {
         match self {
             Self::Ok => 0,
             Self::Malformed | Self::EscapedSlash | Self::EscapedPercent | Self::EmptySegment | Self::NoDestination => 3,
@@ -320,7 +320,7 @@ impl PublicReason {
     }
 
     /// Like [`PublicReason::message`], but for guests, whose forward proxy supports different methods.
-    pub(crate) fn guest_message(self) -> &'static str {
+    pub fn guest_message(self) -> &'static str {
         match self {
             Self::Unsupported => {
                 "unsupported request form or method; the proxy accepts `GET http://host/path` and `CONNECT \

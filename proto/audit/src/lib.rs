@@ -1,0 +1,5 @@
+//! The supervisors' audit records.
+
+mod reason;
+
+pub use reason::{PublicReason, Reason};
