@@ -7,6 +7,9 @@
 pub const HOST_PORT: u32 = 15001;
 /// Host port of the syscall supervisor.
 pub const SYSCALL_PORT: u32 = 15010;
+/// Guest port on which a Kata VM sends its current interception CAs, and then each change, in the format of
+/// [`crate::trust`]. The host sends no acknowledgements.
+pub const TRUST_EXPORT_PORT: u32 = 15076;
 /// Guest port of the container's [console](crate::container).
 pub const CONSOLE_PORT: u32 = 15077;
 /// Guest port on which the node agent requests shutdown of the app.

@@ -17,10 +17,7 @@
 //!
 //! Start reading at [`relay`], then [`init`] and [`shim`].
 
-pub mod archive;
-pub mod cgroup;
 pub mod config;
-mod files;
 pub mod init;
 pub mod relay;
 pub mod shim;

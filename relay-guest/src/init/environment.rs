@@ -7,10 +7,9 @@ use std::path::Path;
 use std::{fs, io};
 
 use nix::unistd::geteuid;
+use nova_linux::files::create_world_readable;
 use nova_proto::guest::GuestConfig;
-
-use super::trust::TrustFiles;
-use crate::files::create_world_readable;
+use nova_trust_files::TrustFiles;
 
 /// Default `PATH` of the app.
 pub(super) const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";

@@ -30,7 +30,6 @@ pub mod net;
 pub mod prestart;
 pub mod privileges;
 mod push;
-mod root_dir;
 mod socket_volume;
 mod sockets;
 pub mod source;

@@ -16,6 +16,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::sync::mpsc;
 
+use nova_linux::files::remove_if_exists;
 use nova_proto::guest::GuestConfig;
 use nova_proto::uds::EGRESS_SOCKET;
 use rustix::fs::{FileType, Mode, OFlags, ResolveFlags, fstat, openat2};
@@ -28,7 +29,6 @@ use rustix::thread::{
 };
 
 use super::mounts::mount_socket_dir;
-use crate::files::remove_if_exists;
 use crate::relay::handover::{SocketVolumeFds, send_with_fds};
 use crate::relay::link::BACKLOG;
 use crate::sys::disable_fd_passing;

@@ -8,10 +8,10 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
 use nix::sys::socket::{Backlog, listen};
+use nova_linux::files::{create_world_readable, remove_if_exists};
 use nova_proto::guest::GuestConfig;
 
 use super::config::are_nested;
-use crate::files::{create_world_readable, remove_if_exists};
 use crate::relay::link::BACKLOG;
 
 /// World-readable, but writable only by root.

@@ -11,13 +11,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::sys::socket::{AddressFamily, Backlog, SockFlag, SockType, VsockAddr, bind, listen, socket};
+use nova_linux::files::remove_if_exists;
 use nova_proto::guest::HostLink;
 use tokio::net::{UnixListener, UnixSocket, UnixStream};
 use tokio::time::sleep;
 use tokio_vsock::{VMADDR_CID_ANY, VsockListener, VsockStream};
 
 use super::stream::Stream;
-use crate::files::remove_if_exists;
 use crate::sys::disable_fd_passing;
 
 /// Listen backlog. A full backlog stalls the whole VM on hybrid vsock, and tokio-vsock's default of 128 fills in one

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use nix::errno::Errno;
 use nix::libc;
+use nova_linux::sys::notify::{self, ARCH, ListenerState, Notification};
 use nova_proto::ids::ImageDigest;
 use nova_proto::syscalls::never::{self, ENOSYS, EPERM, X32};
 use nova_proto::syscalls::{ExecFile, ExecTarget, PendingCall, SyscallRequest, SyscallResponse};
@@ -26,7 +27,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::digest::DigestCache;
 use super::node::{LocalDenial, NodeClient};
 use super::program::{self, ResolvedExec};
-use super::sys::notify::{self, ARCH, ListenerState, Notification};
 
 /// Maximum number of concurrent executable lookups. Each takes microseconds.
 const MAX_LOOKUPS: usize = 8;

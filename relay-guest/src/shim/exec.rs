@@ -19,13 +19,13 @@ use landlock::{
 use nix::sys::prctl;
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
+use nova_linux::sys::notify::ARCH;
 use nova_proto::syscalls::ticket::{MalformedTicketError, TICKET_VARIABLE, Ticket};
 use nova_proto::syscalls::{HEADER_LEN, LaunchPlan, SyscallRequest, SyscallResponse, parse_header};
 use rustix::fs::{Access, Mode, OFlags};
 
 use super::socket::{ACK, QUERY_ID, abstract_address};
-use super::sys::notify::ARCH;
-use super::sys::start::{LaunchError, LaunchState, Program, exec_filtered};
+use super::sys::{LaunchError, LaunchState, Program, exec_filtered};
 use crate::relay::handover::send_with_fds;
 
 /// Timeout for each read from the forwarder, which in turn waits for the node.

@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::resource::{Resource, getrlimit};
+use nova_linux::files::proc_fd_path;
+use nova_linux::sys::notify::ARCH;
 use nova_proto::ids::{BootToken, ImageDigest};
 use nova_proto::syscalls::ticket::Ticket;
 use nova_proto::syscalls::{LaunchPlan, SyscallRequest, SyscallResponse};
@@ -25,8 +27,6 @@ use super::permission::is_privileged;
 use super::pinned::PinnedFiles;
 use super::quota::{Closer, FailureLog, PendingStart, StartQuotas};
 use super::socket::{ACK, QUERY_ID, abstract_address, read_message};
-use super::sys::notify::ARCH;
-use crate::files::proc_fd_path;
 use crate::relay::handover::recv_with_fds;
 use crate::relay::slots::SupervisorSlots;
 use crate::sys::{disable_fd_passing, enable_fd_passing, set_realtime_priority};

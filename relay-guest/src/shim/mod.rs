@@ -30,5 +30,3 @@ mod program;
 mod quota;
 pub mod socket;
 mod sys;
-
-pub use self::sys::notify::{Notification, NotificationListener};

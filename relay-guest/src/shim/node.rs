@@ -9,6 +9,7 @@ use std::io;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use nova_linux::sys::notify::ARCH;
 use nova_proto::framed::Channel;
 use nova_proto::hello::HelloKind;
 use nova_proto::ids::ImageDigest;
@@ -18,7 +19,6 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::socket::read_message;
-use super::sys::notify::ARCH;
 use crate::relay::slots::{LogThrottle, SupervisorSlots};
 use crate::relay::stream::Stream;
 

@@ -6,6 +6,7 @@
 use std::ffi::CString;
 use std::os::fd::OwnedFd;
 
+use nova_linux::files::proc_fd_path;
 use rustix::fs::{
     AtFlags, CWD, FileType, Mode, OFlags, PROC_SUPER_MAGIC, ResolveFlags, Stat, StatxFlags, fstat, fstatfs, open,
     openat, openat2, readlinkat, statx,
@@ -13,7 +14,6 @@ use rustix::fs::{
 use rustix::io::Errno;
 
 use super::permission::{is_exec_denied, status, status_field};
-use crate::files::proc_fd_path;
 
 /// Maximum number of symlinks in one lookup, matching the kernel's limit.
 const MAX_SYMLINKS: usize = 40;

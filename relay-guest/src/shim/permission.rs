@@ -10,11 +10,10 @@ use std::io::Read;
 use std::os::fd::OwnedFd;
 use std::str::SplitWhitespace;
 
+use nova_linux::files::proc_fd_path;
 use rustix::fs::{Mode, OFlags, PROC_SUPER_MAGIC, Stat, fstat, fstatfs, getxattr, openat};
 use rustix::thread::CapabilitySet;
 use tokio::net::UnixStream;
-
-use crate::files::proc_fd_path;
 
 /// The execute bits for owner, group and others.
 const ALL_EXECUTE: u32 = 0o111;

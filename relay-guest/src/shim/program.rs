@@ -7,6 +7,8 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 
 use nix::libc::{self, c_long};
+use nova_linux::files::proc_fd_path;
+use nova_linux::sys::notify::Notification;
 use nova_proto::syscalls::{MAX_ARGUMENT_BYTES, MAX_ARGUMENTS, MAX_FILES, MAX_TEXT_LEN, TRUNCATED, truncate_arguments};
 use rustix::fs::{FileType, fstat};
 use rustix::io::Errno;
@@ -14,8 +16,6 @@ use rustix::io::Errno;
 use super::elf;
 use super::memory::ThreadMemory;
 use super::path::{AT_FDCWD, ThreadFsView};
-use super::sys::notify::Notification;
-use crate::files::proc_fd_path;
 
 /// Number of bytes that the kernel reads to identify a file's format.
 const BINPRM_BUF_SIZE: usize = 256;

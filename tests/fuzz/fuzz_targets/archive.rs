@@ -4,7 +4,7 @@
 use std::path::{Component, Path};
 
 use libfuzzer_sys::fuzz_target;
-use nova_relay::archive::{EntryKind, for_each_entry};
+use nova_archive::{EntryKind, for_each_entry};
 
 fuzz_target!(|data: &[u8]| {
     let _ = for_each_entry(data, Path::new("out"), |entry, _contents| {

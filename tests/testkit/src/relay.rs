@@ -8,10 +8,11 @@ use std::sync::mpsc;
 
 use nova_proto::guest::GuestConfig;
 use nova_relay::init::environment::environment;
-use nova_relay::init::trust::{self, TrustFiles};
+use nova_relay::init::trust;
 use nova_relay::relay::Relay;
 use nova_relay::relay::config::RelayConfig;
 use nova_relay::relay::handover::RelayFds;
+use nova_trust_files::TrustFiles;
 use serde_json::{Value, json};
 
 use crate::{boot_token, free_port};

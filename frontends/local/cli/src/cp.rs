@@ -7,9 +7,9 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use flate2::bufread::MultiGzDecoder;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use nova_archive::{Destination, Skipped, Source};
 use nova_daemon::files::{parent_dir, unless_missing};
 use nova_images::space::Footprint;
-use nova_local::files::archive::{self, Destination, Skipped, Source};
 use nova_local::files::{Files, base_name, names_directory};
 use nova_local::home::Home;
 use nova_local::records;
@@ -105,7 +105,7 @@ impl Transfer<'_> {
         if is_stream {
             let name = base_name(self.source);
             let output = self.progress.wrap_write(BufWriter::new(io::stdout()));
-            return match files.read(path, follow, name, |input| archive::rewrite(input, name, output)) {
+            return match files.read(path, follow, name, |input| nova_archive::rewrite(input, name, output)) {
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
                 result => Ok(result?),
             };
@@ -119,7 +119,7 @@ impl Transfer<'_> {
         self.distrust(dir.join(&name).components().collect())?;
 
         let skipped = files.read(path, follow, &name, |input| {
-            archive::extract(self.progress.wrap_read(input), &name, &dir, Destination::Host { check_space })
+            nova_archive::extract(self.progress.wrap_read(input), &name, &dir, Destination::Host { check_space })
         })?;
 
         self.progress.finish_and_clear();
@@ -149,8 +149,8 @@ impl Transfer<'_> {
         };
 
         let source = Source { path: &path, name: &name, excluded: Some(self.home.dir()) };
-        let written =
-            files.write(&dir, self.args.archive, |output| archive::pack(&source, self.progress.wrap_write(output)));
+        let written = files
+            .write(&dir, self.args.archive, |output| nova_archive::pack(&source, self.progress.wrap_write(output)));
         written.with_context(|| format!("cannot write to {dir:?}"))
     }
 

@@ -1,4 +1,4 @@
-//! `nova cp`. The tests of `nova_relay::archive` cover hostile archives.
+//! `nova cp`. The tests of `nova_archive` cover hostile archives.
 
 use nova_testkit::oci::{Image, Layer, busybox};
 

@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use nova_daemon::terminal::escape;
 use nova_proto::container::{FileRequest, FileStat, Message};
 use nova_proto::local::OpenFiles;
-pub use nova_relay::archive;
 
 use crate::client::{Client, Connection, Reply};
 
@@ -61,7 +60,7 @@ impl Files {
         serde_json::from_slice(&json).map_err(|_| io::Error::other("the guest sent an invalid response"))
     }
 
-    /// Performs [`FileRequest::Read`], and passes the archive to `consume`, which must use [`archive`] to parse it.
+    /// Performs [`FileRequest::Read`], and passes the archive to `consume`, which must use `nova_archive` to parse it.
     pub fn read<T>(
         &self,
         path: &Path,

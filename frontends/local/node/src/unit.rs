@@ -20,7 +20,7 @@ use std::{env, thread};
 use anyhow::{Context, ensure};
 use nix::sys::socket::{getsockopt, sockopt};
 use nix::unistd::{User, geteuid};
-use nova_relay::cgroup;
+use nova_linux::cgroup;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 use sha2::{Digest, Sha256};

@@ -9,11 +9,11 @@ use std::{fs, io};
 
 use nix::mount::mount;
 use nix::unistd::Pid;
+use nova_linux::cgroup::enable_controllers;
 use nova_proto::container::{ContainerConfig, ResourceLimits};
 use nova_proto::guest::GuestConfig;
 
 use super::sysctl_filter;
-use crate::cgroup::enable_controllers;
 use crate::init::mounts::RESTRICTED;
 use crate::sys::attach_sysctl_filter;
 

@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::{Mode, umask};
+use nova_archive::{Destination, Owner, Source};
+use nova_linux::root_dir::RootDir;
 use nova_proto::container::{FileRequest, FileStat};
 use rustix::mount::MountAttrFlags;
 use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities};
@@ -18,8 +20,6 @@ use serde::{Deserialize, Serialize};
 
 use super::rootfs::ROOT;
 use super::user::User;
-use crate::archive::{self, Destination, Owner, Source};
-use crate::init::root_dir::RootDir;
 use crate::sys::set_mount_attributes;
 
 /// The default capacity of a pipe, in bytes.
@@ -52,7 +52,7 @@ pub fn serve_files(job: &str) -> io::Result<()> {
             output.flush()
         }
         FileRequest::Read { path, follow, name } => {
-            archive::pack(&Source { path: &resolve(&path, follow)?, name: &name, excluded: None }, output)
+            nova_archive::pack(&Source { path: &resolve(&path, follow)?, name: &name, excluded: None }, output)
         }
         FileRequest::Write { dir, keep_owners: true } => write(&dir, None),
         FileRequest::Write { dir, keep_owners: false } => {
@@ -85,7 +85,8 @@ fn stat(path: &Path, follow: bool) -> io::Result<FileStat> {
 
 fn write(dir: &Path, owner: Option<Owner>) -> io::Result<()> {
     let mut input = io::stdin().lock();
-    let skipped = archive::extract(&mut input, Path::new("/"), &dir.canonicalize()?, Destination::Guest { owner })?;
+    let skipped =
+        nova_archive::extract(&mut input, Path::new("/"), &dir.canonicalize()?, Destination::Guest { owner })?;
 
     // The sender may still be writing padding.
     io::copy(&mut input, &mut io::sink())?;

@@ -51,7 +51,6 @@ pub use self::reaper::reap;
 pub use self::rootfs::disable_devices;
 use self::runtime::Runtime;
 use self::session::{Outcome, ProcessExit, Session};
-pub use self::settings::hard_limit;
 use super::children::{Children, EXIT_SERVICE_DIED, SIGNAL_BASE};
 use super::config::forwarder_uid;
 use super::stop::ShutdownRequests;

@@ -12,6 +12,8 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nova_linux::files::{create_world_readable, proc_fd_path};
+use nova_linux::root_dir::{Lookup, RootDir};
 use nova_proto::container::{ContainerConfig, InlineFile, Mount, MountSource, RootFs, Storage, VOLUME_DATA_DIR};
 use nova_proto::guest::GuestConfig;
 use rustix::mount::{MountAttrFlags, MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
@@ -19,9 +21,7 @@ use rustix::mount::{MountAttrFlags, MoveMountFlags, OpenTreeFlags, move_mount, o
 use super::error::{ProcessError, failed_to};
 use super::user::User;
 use super::{reclaim, settings, volume};
-use crate::files::{create_world_readable, proc_fd_path};
 use crate::init::environment::render_hosts;
-use crate::init::root_dir::{Lookup, RootDir};
 use crate::relay::capture::RESOLVER;
 use crate::shim::elf;
 use crate::shim::exec::{ExecOptions, executable_paths};

@@ -14,6 +14,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use nix::unistd::Pid;
+use nova_linux::files::proc_fd_path;
 use nova_proto::container::{ContainerConfig, FileRequest, Process, WindowSize};
 use nova_proto::guest::GuestConfig;
 use rustix::fs::{Mode, fchmod};
@@ -26,7 +27,6 @@ use super::files::FileJob;
 use super::process::{RunningProcess, StreamEnd};
 use super::rootfs::{STATE_DIR, clone_mounts};
 use super::{cgroup, spec};
-use crate::files::proc_fd_path;
 use crate::init::children::Exits;
 use crate::relay::handover::recv_with_fds;
 use crate::sys::{leave_session_keyring, register};

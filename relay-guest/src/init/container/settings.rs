@@ -5,39 +5,16 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
+use nova_linux::rlimit::hard_limit;
 use nova_proto::container::{
     ContainerConfig, ContainerOptions, MAX_OPEN_FILES, Mount, MountSource, SysctlKind, TmpfsOptions, Ulimit, UlimitName,
 };
 use nova_proto::guest::GuestConfig;
 use nova_proto::spec::SHM_DIR;
-use rustix::process::{Resource, getrlimit};
 use serde_json::{Value, json};
 
 use super::error::{ProcessError, failed_to};
 use crate::relay::capture::HOST_GATEWAY;
-
-/// Returns this process's hard limit, which bounds that of a container on the same kernel.
-pub fn hard_limit(name: UlimitName) -> u64 {
-    let resource = match name {
-        UlimitName::As => Resource::As,
-        UlimitName::Core => Resource::Core,
-        UlimitName::Cpu => Resource::Cpu,
-        UlimitName::Data => Resource::Data,
-        UlimitName::Fsize => Resource::Fsize,
-        UlimitName::Locks => Resource::Locks,
-        UlimitName::Memlock => Resource::Memlock,
-        UlimitName::Msgqueue => Resource::Msgqueue,
-        UlimitName::Nice => Resource::Nice,
-        UlimitName::Nofile => Resource::Nofile,
-        UlimitName::Nproc => Resource::Nproc,
-        UlimitName::Rss => Resource::Rss,
-        UlimitName::Rtprio => Resource::Rtprio,
-        UlimitName::Rttime => Resource::Rttime,
-        UlimitName::Sigpending => Resource::Sigpending,
-        UlimitName::Stack => Resource::Stack,
-    };
-    getrlimit(resource).maximum.unwrap_or(u64::MAX)
-}
 
 /// Returns `process.rlimits` of the runtime's configuration.
 pub(super) fn rlimits(config: &GuestConfig, options: &ContainerOptions) -> Vec<Value> {

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use nova_linux::root_dir::RootDir;
 use nova_proto::container::{ContainerConfig, Process, SysctlKind, WindowSize};
 use nova_proto::guest::GuestConfig;
+use nova_trust_files::TrustFiles;
 use serde_json::{Value, json};
 
 use super::error::{ProcessError, failed_to};
@@ -13,8 +15,6 @@ use super::user::User;
 use super::{cgroup, seccomp, settings, terminal};
 use crate::init::config::forwarder_uid;
 use crate::init::environment::{EGRESS_SOCKET_VAR, JAVA_OPTIONS_VAR, PATH};
-use crate::init::root_dir::RootDir;
-use crate::init::trust::TrustFiles;
 
 /// Withheld under syscall supervision, because a new root would change the meaning of approved paths.
 const CHROOT: &str = "CAP_SYS_CHROOT";

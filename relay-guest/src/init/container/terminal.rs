@@ -6,9 +6,8 @@
 use std::env::consts::ARCH;
 use std::path::Path;
 
+use nova_linux::root_dir::RootDir;
 use nova_proto::container::Process;
-
-use crate::init::root_dir::RootDir;
 
 /// Docker's value.
 const BASIC_TERM: &str = "xterm";

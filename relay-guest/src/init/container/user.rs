@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::init::root_dir::RootDir;
+use nova_linux::root_dir::RootDir;
 
 /// Largest accepted ID. In particular, `setresuid(2)` treats `u32::MAX` as "leave unchanged", which would mean root.
 const MAX_ID: u32 = i32::MAX.cast_unsigned();

@@ -12,6 +12,8 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 
+use nova_linux::files::proc_fd_path;
+use nova_linux::root_dir::RootDir;
 use nova_proto::container::VOLUME_DATA_DIR;
 use rustix::fs::{
     AtFlags, CWD, RenameFlags, Timespec, Timestamps, XattrFlags, lgetxattr, lsetxattr, renameat_with, syncfs, utimensat,
@@ -20,8 +22,6 @@ use rustix::io::Errno;
 use rustix::rand::{GetRandomFlags, getrandom};
 
 use super::user::User;
-use crate::files::proc_fd_path;
-use crate::init::root_dir::RootDir;
 
 /// The extended attribute that holds a file's capabilities.
 const CAPABILITY_XATTR: &str = "security.capability";

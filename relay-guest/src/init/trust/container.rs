@@ -9,16 +9,15 @@ use std::convert::Infallible;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use nova_linux::root_dir::RootDir;
 use nova_proto::guest::GuestConfig;
 use nova_proto::trust::SYSTEM_BUNDLE_PATHS;
-
-use super::dir::TrustDir;
-use super::subscription::CaSubscription;
-use super::{
-    BUNDLE_VARIABLES, CA_VARIABLES, ROOTS_VARIABLE, TrustFiles, TrustRefresher, certificates, log_update_error,
-    read_certificates,
+use nova_trust_files::{
+    BUNDLE_VARIABLES, CA_VARIABLES, ROOTS_VARIABLE, TrustDir, TrustFiles, certificates, read_certificates,
 };
-use crate::init::root_dir::RootDir;
+
+use super::subscription::CaSubscription;
+use super::{TrustRefresher, log_update_error};
 
 /// Directory of local CAs on Debian and Alpine. It is created if it is missing, for a later `ca-certificates` package.
 const LOCAL_CA_DIR: &str = "/usr/local/share/ca-certificates";

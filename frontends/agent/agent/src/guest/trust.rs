@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nova_kata::shim::GuestLocation;
+use nova_proto::link::TRUST_EXPORT_PORT;
 use nova_proto::trust::{HEADER_LEN, parse_header};
-use nova_relay::init::trust::{EXPORT_PORT, install_exported};
+use nova_trust_files::install_exported;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::{sleep, timeout};
 
@@ -77,7 +78,7 @@ impl TrustMirror {
     }
 
     async fn connect(&self) -> io::Result<impl AsyncRead + Unpin> {
-        let address = self.guest.port(EXPORT_PORT);
+        let address = self.guest.port(TRUST_EXPORT_PORT);
         let stream = timeout(FETCH_TIMEOUT, nova_daemon::guest::connect(&address)).await??;
         Ok(stream)
     }

@@ -14,7 +14,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use nix::sched::{CloneFlags, unshare};
-use nova_relay::cgroup::enable_controllers;
+use nova_linux::cgroup::enable_controllers;
 use rustix::fs::{AtFlags, unlinkat};
 
 const INIT: &str = "init";

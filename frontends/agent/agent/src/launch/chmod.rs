@@ -13,8 +13,8 @@ use std::sync::mpsc;
 
 use anyhow::Context;
 use nix::libc::{SYS_fchmod, SYS_fchmodat};
+use nova_linux::sys::notify::{Notification, NotificationListener};
 use nova_profile::filter_for_brokered_file_server;
-use nova_relay::shim::{Notification, NotificationListener};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 

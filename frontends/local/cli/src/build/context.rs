@@ -5,10 +5,10 @@ use std::io::{self, BufReader, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use nova_archive::{EntryKind, Selection, Source};
 use nova_daemon::files::{read_bounded, unless_missing};
 use nova_images::dockerfile::IgnoreRules;
 use nova_images::flatten::clean;
-use nova_local::files::archive::{self, EntryKind, Selection, Source};
 use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
 use nova_model::spec::MountSpec;
@@ -88,7 +88,7 @@ impl BuildContext {
 
         let source = Source { path: dir, name: Path::new("."), excluded: Some(home.dir()) };
         let hidden: Vec<_> = hidden.iter().flat_map(|path| path.strip_prefix(dir)).collect();
-        archive::pack_filtered(&source, &|path| select(path, rules, &hidden), output)
+        nova_archive::pack_filtered(&source, &|path| select(path, rules, &hidden), output)
     }
 
     fn read_first(
@@ -140,7 +140,7 @@ fn read_member(file: &File, path: &Path) -> io::Result<Option<Vec<u8>>> {
     let mut found = None;
     let mut remaining = MAX_ARCHIVE_BYTES;
 
-    archive::for_each_entry(open_archive(file)?, Path::new("."), |entry, contents| {
+    nova_archive::for_each_entry(open_archive(file)?, Path::new("."), |entry, contents| {
         remaining = remaining.checked_sub(entry.size()).ok_or_else(|| io::Error::other("the archive is too large"))?;
         match entry.kind {
             _ if entry.path != path => _ = io::copy(contents, &mut io::sink())?,

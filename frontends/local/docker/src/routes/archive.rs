@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use flate2::bufread::MultiGzDecoder;
-use nova_local::files::{self, Files, archive};
+use nova_local::files::{self, Files};
 use nova_proto::container::FileStat;
 use rustix::fs::FileType;
 use serde_json::json;
@@ -51,7 +51,7 @@ pub(super) fn download(server: Arc<Server>, request: Request) -> Result<Response
         let output = BufWriter::with_capacity(CHUNK_SIZE, body);
 
         // Clients extract the archive on the host, so it must have no path outside the requested one.
-        Ok(files.read(&path, follow, &name, |input| archive::rewrite(input, &name, output))?)
+        Ok(files.read(&path, follow, &name, |input| nova_archive::rewrite(input, &name, output))?)
     })?;
     Ok((header, body).into_response())
 }

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use anyhow::{anyhow, ensure};
 use nova_agent::guest::GuestDriver;
+use nova_linux::rlimit::hard_limit;
 use nova_proto::local::{Create, Created, Error, ErrorCode, EventKind, Notes, POD_UID_BYTES, Workload};
 use nova_proto::spec::Runtime;
-use nova_relay::init::container::hard_limit;
 
 use super::node::{Node, blocking, failed_precondition, internal, invalid, placement};
 use super::{grants, inputs, remove};

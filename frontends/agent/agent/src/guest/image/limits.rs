@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
+use nova_linux::cgroup;
 use nova_model::ImageLaunch;
 use nova_proto::container::ResourceLimits;
 use nova_proto::spec::Runtime;
-use nova_relay::cgroup;
 
 /// Stops a fork bomb. It is twice Podman's default, to leave room for browsers and parallel builds.
 pub const DEFAULT_PIDS_LIMIT: u64 = 4096;

@@ -6,6 +6,7 @@
 //! Once the first filter is installed, the filtered thread may call only `seccomp` and `execve`, since any other
 //! syscall could block on a listener that is not served yet. Everything is therefore allocated up front, and the
 //! threads share only atomics.
+#![allow(unsafe_code, reason = "these calls have no safe wrapper; see each block")]
 
 use std::ffi::{CString, c_char, c_ushort};
 use std::hint::spin_loop;

@@ -29,53 +29,55 @@ const CREATE_FLAGS: OFlags = OFlags::WRONLY.union(OFlags::CREATE).union(OFlags::
 
 /// A directory that no path or symlink can leave.
 #[derive(Debug)]
-pub(super) struct RootDir {
+pub struct RootDir {
     fd: OwnedFd,
     resolve: ResolveFlags,
 }
 
 /// The route of a path lookup. Its paths are absolute in the root, and have no symlinks.
 #[derive(Debug)]
-pub(super) struct Lookup {
+pub struct Lookup {
     /// The directories that it passes through.
-    pub(super) dirs: Vec<PathBuf>,
-    pub(super) end: PathBuf,
+    pub dirs: Vec<PathBuf>,
+    /// The path at which it ends.
+    pub end: PathBuf,
 }
 
 impl RootDir {
-    pub(super) fn new(path: &Path) -> io::Result<Self> {
+    /// Opens the directory `path` as the root.
+    pub fn new(path: &Path) -> io::Result<Self> {
         let fd = rustix::fs::open(path, PATH_FLAGS | OFlags::DIRECTORY, Mode::empty())?;
         Ok(Self { fd, resolve: ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS })
     }
 
     /// Also refuses to enter mounts, such as volumes and the host's directories.
-    pub(super) fn without_mounts(self) -> Self {
+    pub fn without_mounts(self) -> Self {
         Self { resolve: self.resolve | ResolveFlags::NO_XDEV, ..self }
     }
 
     /// Opens `path` with `O_PATH`, following symlinks.
-    pub(super) fn open(&self, path: &Path) -> io::Result<File> {
+    pub fn open(&self, path: &Path) -> io::Result<File> {
         let attempts = std::iter::repeat_with(|| openat2(&self.fd, path, PATH_FLAGS, Mode::empty(), self.resolve));
         let result = attempts.take(MAX_LOOKUP_ATTEMPTS).find(|result| !matches!(result, Err(Errno::AGAIN)));
         Ok(result.unwrap_or(Err(Errno::AGAIN))?.into())
     }
 
     /// Returns the absolute path of `file` inside the root, without symlinks.
-    pub(super) fn path_of(&self, file: &File) -> io::Result<PathBuf> {
+    pub fn path_of(&self, file: &File) -> io::Result<PathBuf> {
         let root = fs::read_link(proc_fd_path(&self.fd))?;
         let path = fs::read_link(proc_fd_path(file))?;
         Ok(Path::new("/").join(path.strip_prefix(root).map_err(io::Error::other)?))
     }
 
     /// Follows `path`, which need not exist. Stops early in a symlink loop.
-    pub(super) fn trace(&self, path: &Path) -> Lookup {
+    pub fn trace(&self, path: &Path) -> Lookup {
         let mut lookup = Lookup { dirs: Vec::new(), end: PathBuf::from("/") };
         self.follow(path, &mut lookup);
         lookup
     }
 
     /// Reads a regular file. Devices and FIFOs are never opened.
-    pub(super) fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+    pub fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
         let found = self.open(path)?;
         let metadata = found.metadata()?;
         if !metadata.is_file() || metadata.len() > MAX_FILE_SIZE {
@@ -90,7 +92,7 @@ impl RootDir {
     }
 
     /// Atomically replaces `path`, even if it is a symlink, with a world-readable file. Creates missing ancestors.
-    pub(super) fn replace(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+    pub fn replace(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         const TEMP_NAME: &str = ".nova-new";
         let (parent, name) = split(path)?;
         let dir = self.create_dir(parent)?;
@@ -102,18 +104,18 @@ impl RootDir {
     }
 
     /// Removes a file or a symlink.
-    pub(super) fn remove(&self, path: &Path) -> io::Result<()> {
+    pub fn remove(&self, path: &Path) -> io::Result<()> {
         let (parent, name) = split(path)?;
         Ok(unlinkat(self.open(parent)?, name, AtFlags::empty())?)
     }
 
     /// Opens `path`, creating it and its ancestors as directories if it is missing.
-    pub(super) fn create_dir(&self, path: &Path) -> io::Result<File> {
+    pub fn create_dir(&self, path: &Path) -> io::Result<File> {
         self.create(path, true, &mut { MAX_CREATE_STEPS })
     }
 
     /// Opens `path`, creating it as an empty file if it is missing.
-    pub(super) fn create_file(&self, path: &Path) -> io::Result<File> {
+    pub fn create_file(&self, path: &Path) -> io::Result<File> {
         self.create(path, false, &mut { MAX_CREATE_STEPS })
     }
 

@@ -9,17 +9,18 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::OFlag;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
+use nova_linux::files::{create_world_readable, remove_if_exists};
 
-use super::{read_certificates, store};
-use crate::files::{create_world_readable, remove_if_exists};
-use crate::init::mounts::RESTRICTED;
+use crate::pem::read_certificates;
+use crate::store;
 
 const TMPFS: Option<&str> = Some("tmpfs");
+const RESTRICTED: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV).union(MsFlags::MS_NOEXEC);
 const SYSTEM_BUNDLE: &str = "system.pem";
 
 /// Writes the trust files, combining the interception CAs with the image's roots.
 #[derive(Debug)]
-pub(super) struct TrustDir {
+pub struct TrustDir {
     dir: PathBuf,
     /// The image's roots, read before the app started and could modify them.
     roots: Vec<u8>,
@@ -34,7 +35,8 @@ pub(super) struct TrustDir {
 }
 
 impl TrustDir {
-    pub(super) fn new(dir: PathBuf, roots: Vec<u8>, is_vm: bool) -> Self {
+    /// Describes the files in `dir`. With `is_vm`, that becomes a tmpfs that is read-only between updates.
+    pub fn new(dir: PathBuf, roots: Vec<u8>, is_vm: bool) -> Self {
         Self {
             dir,
             roots,
@@ -47,21 +49,22 @@ impl TrustDir {
     }
 
     /// Also writes `variables.json`, for the program that starts the containers.
-    pub(super) fn with_variables(self, json: Vec<u8>) -> Self {
+    pub fn with_variables(self, json: Vec<u8>) -> Self {
         Self { variables: Some(json), ..self }
     }
 
     /// Also puts the certificates of the image's `cacerts` into `truststore.p12`.
-    pub(super) fn with_java_store(self, java_store: Vec<u8>) -> Self {
+    pub fn with_java_store(self, java_store: Vec<u8>) -> Self {
         Self { java_store, ..self }
     }
 
-    pub(super) fn is_installed(&self) -> bool {
+    /// Returns whether the files have been written.
+    pub fn is_installed(&self) -> bool {
         self.dir.join("bundle.pem").exists()
     }
 
     /// Also maintains a replacement for each of the CA `bundles` that exists.
-    pub(super) fn replacing<'a>(self, bundles: impl Iterator<Item = &'a Path>) -> Self {
+    pub fn replacing<'a>(self, bundles: impl Iterator<Item = &'a Path>) -> Self {
         // The image chooses where its symlinks lead, so only files that hold certificates are replaced.
         let is_bundle = |path: &PathBuf| read_certificates(path).is_some_and(|pem| !pem.is_empty());
         let paths: Vec<PathBuf> = bundles.filter_map(|path| path.canonicalize().ok()).filter(is_bundle).collect();
@@ -71,7 +74,7 @@ impl TrustDir {
 
     /// Bind-mounts the replacement over the image's bundles, for programs that read no variable. Call it once, after
     /// [`Self::install`] and on the thread that starts the app.
-    pub(super) fn mount_system_bundle(&self) -> io::Result<()> {
+    pub fn mount_system_bundle(&self) -> io::Result<()> {
         const NONE: Option<&str> = None;
         if !self.is_vm && !self.system_paths.is_empty() {
             // A process guest may share its mounts with the host, which must never trust the pod's CA.
@@ -88,7 +91,7 @@ impl TrustDir {
     }
 
     /// Writes the trust files, replacing each one atomically.
-    pub(super) fn install(&self, ca: &str) -> io::Result<()> {
+    pub fn install(&self, ca: &str) -> io::Result<()> {
         let is_mounted = self.is_installed();
         create_world_readable(&self.dir)?;
 
@@ -106,7 +109,7 @@ impl TrustDir {
     }
 
     /// Atomically replaces `bundle.pem` with a symlink.
-    pub(super) fn link_bundle(&self, target: &Path) -> io::Result<()> {
+    pub fn link_bundle(&self, target: &Path) -> io::Result<()> {
         let temp_path = self.dir.join(".bundle.pem.new");
         remove_if_exists(&temp_path)?;
 

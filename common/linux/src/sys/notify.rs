@@ -8,10 +8,10 @@ use nix::libc::{self, c_int};
 
 /// The native architecture, `AUDIT_ARCH_X86_64`.
 #[cfg(target_arch = "x86_64")]
-pub(crate) const ARCH: u32 = 0xc000_003e;
+pub const ARCH: u32 = 0xc000_003e;
 /// The native architecture, `AUDIT_ARCH_AARCH64`.
 #[cfg(target_arch = "aarch64")]
-pub(crate) const ARCH: u32 = 0xc000_00b7;
+pub const ARCH: u32 = 0xc000_00b7;
 
 /// `SECCOMP_USER_NOTIF_FLAG_CONTINUE`
 const FLAG_CONTINUE: u32 = 1;
@@ -20,11 +20,11 @@ const FLAG_CONTINUE: u32 = 1;
 #[derive(Debug, Clone, Copy)]
 pub struct Notification {
     /// Notification ID assigned by the kernel.
-    pub(crate) id: u64,
+    pub id: u64,
     /// ID of the calling thread, or 0 if it is not visible in this PID namespace.
     pub thread: u32,
     /// `AUDIT_ARCH_*`
-    pub(crate) arch: u32,
+    pub arch: u32,
     /// Syscall number on `arch`.
     pub number: u32,
     /// Raw syscall arguments.
@@ -68,16 +68,17 @@ impl NotificationListener {
 
 /// The readiness of a seccomp listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ListenerState {
+pub enum ListenerState {
     /// A notification is pending, so [`receive`] will not block.
     Pending,
+    /// No notification is pending.
     Idle,
     /// No process uses the filter any more.
     Closed,
 }
 
 /// Polls the listener without blocking.
-pub(crate) fn poll_state(listener: BorrowedFd<'_>) -> nix::Result<ListenerState> {
+pub fn poll_state(listener: BorrowedFd<'_>) -> nix::Result<ListenerState> {
     let mut pollfd = libc::pollfd { fd: listener.as_raw_fd(), events: libc::POLLIN, revents: 0 };
     // SAFETY: the pointer refers to exactly one valid `pollfd`, matching the count of 1.
     Errno::result(unsafe { libc::poll(&raw mut pollfd, 1, 0) })?;
@@ -91,11 +92,11 @@ pub(crate) fn poll_state(listener: BorrowedFd<'_>) -> nix::Result<ListenerState>
 
 /// The size of a notification in bytes. The field is private, because the kernel would overflow a smaller buffer.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct NotificationSize(usize);
+pub struct NotificationSize(usize);
 
 /// Returns the buffer size needed for a notification on this kernel. Fails if the kernel lacks seccomp user
 /// notification.
-pub(crate) fn notification_size() -> nix::Result<NotificationSize> {
+pub fn notification_size() -> nix::Result<NotificationSize> {
     let mut sizes = libc::seccomp_notif_sizes { seccomp_notif: 0, seccomp_notif_resp: 0, seccomp_data: 0 };
     // SAFETY: `sizes` is valid for writes of one `seccomp_notif_sizes`.
     let ret = unsafe { libc::syscall(libc::SYS_seccomp, libc::SECCOMP_GET_NOTIF_SIZES, 0, &raw mut sizes) };
@@ -106,7 +107,7 @@ pub(crate) fn notification_size() -> nix::Result<NotificationSize> {
 /// Receives the next notification.
 ///
 /// `ENOENT` and `EINTR` mean that the syscall was interrupted. The listener remains usable.
-pub(crate) fn receive(listener: BorrowedFd<'_>, size: NotificationSize) -> nix::Result<Notification> {
+pub fn receive(listener: BorrowedFd<'_>, size: NotificationSize) -> nix::Result<Notification> {
     // The kernel requires a zeroed buffer. `u64` elements provide the alignment.
     let mut buffer = vec![0_u64; size.0.div_ceil(size_of::<u64>())];
     // SAFETY: the buffer is at least as large as the notification size that the kernel reported.
@@ -128,7 +129,7 @@ pub(crate) fn receive(listener: BorrowedFd<'_>, size: NotificationSize) -> nix::
 
 /// Returns whether the syscall is still blocked. Data read from its thread can be trusted only if this holds
 /// afterwards, since thread IDs are reused.
-pub(crate) fn is_waiting(listener: BorrowedFd<'_>, id: u64) -> bool {
+pub fn is_waiting(listener: BorrowedFd<'_>, id: u64) -> bool {
     // SAFETY: `id` is valid for reads of one `u64` and outlives the call.
     let ret = unsafe { libc::ioctl(listener.as_raw_fd(), libc::SECCOMP_IOCTL_NOTIF_ID_VALID, &raw const id) };
     ret == 0
@@ -136,7 +137,7 @@ pub(crate) fn is_waiting(listener: BorrowedFd<'_>, id: u64) -> bool {
 
 /// Continues the syscall if `errno` is 0, and otherwise fails it with `errno`. Returns `ENOENT` if it is no longer
 /// blocked.
-pub(crate) fn respond(listener: BorrowedFd<'_>, id: u64, errno: u16) -> nix::Result<()> {
+pub fn respond(listener: BorrowedFd<'_>, id: u64, errno: u16) -> nix::Result<()> {
     let flags = if errno == 0 { FLAG_CONTINUE } else { 0 };
     send(listener, libc::seccomp_notif_resp { id, val: 0, error: -c_int::from(errno), flags })
 }
