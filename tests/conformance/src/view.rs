@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use nova_agent::generation::changed_immutable_field;
-use nova_agent::table::is_served_by;
+use nova_agent::control::generation::changed_immutable_field;
+use nova_agent::control::table::is_served_by;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Endpoint, EndpointKey, EndpointUpdate, Phase, Replicas, State};
 use nova_proto::phase::PhaseReason;

@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use crate::capability::MissingCapability;
-use crate::load::{load, print_diagnostics};
 use crate::lock;
+use crate::placement::load::{load_placements, print_diagnostics};
 use crate::pods::{Node, Pods};
 
 /// The node agent's shared state.
@@ -75,7 +75,7 @@ impl Agent {
 
     /// Reloads the placements file and reconciles the pods. An invalid file changes nothing.
     pub(crate) fn reload(&self, path: &Path, node: Option<&str>, trust_domain: Option<&str>) {
-        let diagnostics = match load(path, node, trust_domain) {
+        let diagnostics = match load_placements(path, node, trust_domain) {
             Ok(placements) => {
                 tracing::info!(placements = placements.len(), "loaded {}", path.display());
                 self.pods().reconcile(placements);

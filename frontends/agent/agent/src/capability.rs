@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::failure::FailureReason;
-use crate::pods::Node;
+use crate::control::table::EndpointTable;
+use crate::pods::{FailureReason, Node};
 use crate::supervisors::SupervisorStatus;
-use crate::table::EndpointTable;
 
 /// Node label that tells the scheduler this node can run workloads.
 pub const LABEL: &str = "nova.io/cap.nova-runtime";

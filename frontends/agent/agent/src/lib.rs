@@ -12,21 +12,19 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `table`, `server` | Endpoint table, supervisor acknowledgements and the gRPC server |
-//! | `dedicated` | Endpoints and the SPIRE proxy for dedicated supervisors |
-//! | `pods`, `ipam`, `history` | Per-pod tasks, address allocation with cooldown, event log |
-//! | `routes`, `flows` | Kernel routes and Open vSwitch flows for workload addresses |
+//! | `cli`, `app`, `agent` | Command line, startup, and the state that the servers share |
+//! | `admin` | The admin socket and its client |
+//! | `controller`, `capability` | Controller protocol and status reporting |
+//! | `placement` | Validated pods, their sandboxes, and the placements file |
+//! | `pods`, `history` | Per-pod tasks, adoption after a restart, and the event log |
 //! | `guest`, `mux` | Guests, the OCI images that they run, and the emulated vsock muxer |
 //! | `console` | The monitor: a container's standard streams, log and status |
-//! | `launch`, `children` | Sandboxing of child processes, and adopting them after a restart |
-//! | `host`, `path_watch` | Programs, kernels and processes of this host; inotify watches |
+//! | `control` | The endpoint table, and the gRPC servers for shared and dedicated supervisors |
 //! | `supervisors` | Supervisors managed by the agent |
-//! | `delivery` | Selection of the container Unix socket that supervisors deliver to |
 //! | `syscalls` | Admission and configuration for syscall supervision |
-//! | `placement`, `sandbox`, `load` | Validated pods, their sandboxes, and the placements file |
-//! | `replicas` | Ready addresses of all workloads, from the fleet's workload table |
-//! | `controller`, `capability`, `failure` | Controller protocol and status reporting |
-//! | `admin`, `cli`, `app` | Admin socket, command line and startup |
+//! | `net` | Address allocation, kernel routes and Open vSwitch flows |
+//! | `children` | Child processes, which [`nova_launcher`] starts, and their persistent records |
+//! | `host` | Programs, processes, directories and sockets of this host |
 
 pub mod admin;
 mod agent;
@@ -35,36 +33,23 @@ pub mod capability;
 pub mod children;
 pub mod cli;
 pub mod console;
+pub mod control;
 mod controller;
-pub mod dedicated;
-mod delivery;
-mod dirs;
-pub mod failure;
-pub mod generation;
 pub mod guest;
 pub mod history;
 pub mod host;
-mod isolation;
-pub mod launch;
-pub mod load;
-mod log_throttle;
 pub mod mux;
-pub mod net;
-pub mod path_watch;
+mod net;
 mod placement;
 pub mod pods;
-mod replicas;
-mod sandbox;
-pub mod server;
-pub mod sockets;
 mod supervisors;
 mod syscalls;
-pub mod table;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use agent::Agent;
 pub use placement::Placement;
+pub use placement::load::load_placements;
 pub use supervisors::{SYSCALL_SUPERVISOR, SupervisorStatus, dedicated_state_dir, shared_name};
 pub use syscalls::{SyscallError, SyscallIntegration};
 

@@ -9,13 +9,13 @@ use clap::Parser;
 use nova_agent::admin::client::send_request;
 use nova_agent::admin::{AdminRequest, NodeStatus, display};
 use nova_agent::cli::{Cli, Command};
-use nova_agent::launch::{Launch, kill_user_processes};
 use nova_agent::mux::Mux;
 use nova_agent::pods::PodStatus;
-use nova_agent::{app, console, load};
+use nova_agent::{app, console, load_placements};
 use nova_alloc::{AccountingAllocator, enable_wipe_on_free};
 use nova_daemon::logging;
 use nova_daemon::terminal::print;
+use nova_launcher::{Launch, kill_user_processes};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The exit code that shells report for SIGTERM.
@@ -94,7 +94,7 @@ async fn until_terminated<E: Into<anyhow::Error>>(
 }
 
 fn check(placements: &Path) -> anyhow::Result<ExitCode> {
-    match load::load(placements, None, None) {
+    match load_placements(placements, None, None) {
         Ok(loaded) => {
             let noun = if loaded.len() == 1 { "placement" } else { "placements" };
             print(&format!("{} {noun}, no errors\n", loaded.len()))?;

@@ -5,9 +5,9 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use nova_agent::dedicated::{self, DedicatedInstance};
-use nova_agent::sockets;
-use nova_agent::table::EndpointTable;
+use nova_agent::control::dedicated::{self, DedicatedInstance};
+use nova_agent::control::table::EndpointTable;
+use nova_agent::host::sockets;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::supervisor_ack::Kind;
 use nova_proto::control::{Endpoint, Hello};

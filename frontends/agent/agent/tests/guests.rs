@@ -7,8 +7,8 @@ use std::process::Command;
 use nix::sys::signal::Signal;
 use nova_agent::admin::AdminRequest;
 use nova_agent::history::Step;
-use nova_agent::launch::Launch;
 use nova_agent::pods::Phase as PodPhase;
+use nova_launcher::Launch;
 use nova_proto::control::Phase;
 use nova_testkit::{wait_for, wait_until};
 

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::process::Command;
 
 use nova_agent::admin::AdminRequest;
-use nova_agent::launch::{Launch, Share};
 use nova_agent::pods::Phase;
+use nova_launcher::{Launch, Share};
 
 use crate::common::{Agent, ROOTLESS, install_guest_script, placement};
 

@@ -4,11 +4,10 @@ use std::fs;
 
 use nova_agent::admin::client::send_request;
 use nova_agent::admin::{AdminRequest, NodeStatus};
-use nova_agent::failure::FailureReason;
 use nova_agent::history::Step;
 use nova_agent::mux::Mux;
 use nova_agent::pods::Phase as PodPhase;
-use nova_agent::pods::PodStatus;
+use nova_agent::pods::{FailureReason, PodStatus};
 use nova_proto::control::State;
 use nova_proto::control::endpoint_update::Op;
 use nova_testkit::kata::FakeShim;

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use nova_agent::table::EndpointTable;
-use nova_agent::{server, sockets};
+use nova_agent::control::server;
+use nova_agent::control::table::EndpointTable;
+use nova_agent::host::sockets;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::supervisor_ack::Kind;
 use nova_proto::control::{Applied, Endpoint, Hello, Phase};

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use nova_agent::children::{IdRange, UidAllocator};
-use nova_agent::launch::{Jail, Launch, Role};
+use nova_launcher::{Jail, Launch, Role};
 
 use crate::common::ROOTLESS;
 

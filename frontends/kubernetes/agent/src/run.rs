@@ -59,7 +59,7 @@ pub(crate) async fn run(mut options: Options) -> anyhow::Result<()> {
     nova_agent::app::run_with(agent_options, async |agent| {
         // Pods have been adopted, and supervisors connect once this closure returns.
         spawn_sources(&context, agent, kata, &mut tasks);
-        let listener = nova_agent::sockets::listen(Path::new(paths::CNI_SOCKET), 0o600, None)?;
+        let listener = nova_agent::host::sockets::listen(Path::new(paths::CNI_SOCKET), 0o600, None)?;
         tasks.spawn(CniWaitServer { context: context.clone(), agent: Arc::clone(agent), secrets }.serve(listener));
         Ok(tasks)
     })

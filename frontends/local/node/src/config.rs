@@ -9,7 +9,7 @@ use ipnet::Ipv4Net;
 use nova_agent::children::IdRange;
 use nova_agent::cli::{GuestKind, ImageOptions, RunOptions, SupervisorOptions, VmOptions};
 use nova_agent::guest::AccelPolicy;
-use nova_agent::launch::Role;
+use nova_launcher::Role;
 use nova_model::LoopbackMap;
 use nova_model::spec::{HealthSpec, PodSpec, PortSpec};
 use nova_proto::local::{Forward, HOST_ALIAS, TENANT, Workload};

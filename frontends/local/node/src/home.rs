@@ -20,9 +20,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 use nix::unistd::geteuid;
-use nova_agent::launch::Role;
 use nova_daemon::files::{self, FileMode, ReplaceOptions};
 use nova_images::store::ImageStore;
+use nova_launcher::Role;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

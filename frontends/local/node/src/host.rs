@@ -15,7 +15,8 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, bail, ensure};
 use nix::unistd::geteuid;
-use nova_agent::host::{find_in, newest_kernel, unshare_user};
+use nova_agent::host::{find_in, newest_kernel};
+use nova_launcher::unshare_user;
 
 use crate::apparmor::Restriction;
 

@@ -21,7 +21,7 @@ const EXCLUDED_DIRS: [&str; 2] = [".git", "target"];
 /// Sources that start our programs with a cleared environment, which would leave their guards enabled.
 const LAUNCHERS: [&str; 4] = [
     "cli",
-    "frontends/agent/agent/src/launch/jailed.rs",
+    "frontends/agent/launcher/src/jailed.rs",
     "frontends/local/node/src/spawn.rs",
     "relay-guest/src/init/children.rs",
 ];

@@ -7,8 +7,8 @@ use comfy_table::{ContentArrangement, Table};
 use nova_proto::phase::Phase;
 
 use super::{NodeStatus, PodSummary, SlotAck};
-use crate::delivery::SocketStatus;
 use crate::guest::Accel;
+use crate::pods::SocketStatus;
 
 /// Maximum width of the output, in columns.
 const MAX_WIDTH: u16 = 80;

@@ -14,9 +14,8 @@ use tokio::time::Instant;
 
 use super::{AdminRequest, NodeStatus, PodSummary, SlotAck, SlotStatus};
 use crate::agent::Agent;
-use crate::failure::FailureReason;
 use crate::guest::AccelSelector;
-use crate::pods::{Phase, PodStatus, UnknownPodError};
+use crate::pods::{FailureReason, Phase, PodStatus, UnknownPodError};
 
 /// Maximum request length in bytes.
 const MAX_REQUEST_LEN: usize = 4096;

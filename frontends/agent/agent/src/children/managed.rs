@@ -14,6 +14,7 @@ use std::time::Duration;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nova_launcher::{Launch, UNSHARE_ERROR};
 use rustix::process::pidfd_send_signal;
 use tokio::io::unix::AsyncFd;
 use tokio::process::{Child, Command};
@@ -21,7 +22,6 @@ use tokio::sync::{oneshot, watch};
 
 use super::{ProcessMarkers, ProcessRecord};
 use crate::host::stop_signal;
-use crate::launch::{Launch, UNSHARE_ERROR};
 
 /// A named process monitored by a background task. Dropping the handle stops the process.
 #[derive(Debug)]

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Mutex;
 
+use nova_launcher::{VacateError, vacate_uid};
+
 use super::IdRange;
-use crate::launch::{VacateError, vacate_uid};
 use crate::lock;
 
 /// An error allocating a UID for a VMM.

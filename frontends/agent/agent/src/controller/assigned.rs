@@ -7,8 +7,8 @@ use nova_proto::node::{Assignments, PodAssignment, PodKey, Snapshot, SocketPolic
 
 use super::spec;
 use crate::capability::MissingCapability;
-use crate::failure::FailureReason;
 use crate::placement::Placement;
+use crate::pods::FailureReason;
 
 /// A protocol violation by the controller. The agent reconnects and leaves its pods running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -11,10 +11,8 @@ use nova_proto::phase::PhaseReason;
 use tokio::time::Instant;
 
 use super::assigned::RejectedPod;
-use crate::delivery::SocketStatus;
-use crate::failure::FailureReason;
-use crate::pods::{Phase, PodStatus};
-use crate::table::SlotEndpointStatus;
+use crate::control::table::SlotEndpointStatus;
+use crate::pods::{FailureReason, Phase, PodStatus, SocketStatus};
 
 /// A failure reason with a human-readable message.
 type FailureDetail = (FailureReason, String);
@@ -209,7 +207,7 @@ impl ReportTracker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::table::SlotKey;
+    use crate::control::table::SlotKey;
 
     fn pod(phase: Phase) -> PodStatus {
         PodStatus { pod_uid: "a".into(), generation: 1, phase, ..PodStatus::default() }

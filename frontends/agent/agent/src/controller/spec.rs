@@ -161,7 +161,7 @@ mod tests {
                     - {name: https, port: 443, target_port: 8080, mode: mtls, protocol: http}\n      \
                     - {name: admin, port: 8443, target_port: 8080, mode: mtls, protocol: http}\n    guest:\n      \
                     command: [/nova/nova-lab, 'a \"quoted\" word: [x, {y}]']\n      env: {GREETING: \"tab\\tand ü\"}\n";
-        assert_eq!(valid, crate::load::parse("p.yaml", file, None, None).unwrap());
+        assert_eq!(valid, crate::placement::load::parse("p.yaml", file, None, None).unwrap());
     }
 
     #[test]

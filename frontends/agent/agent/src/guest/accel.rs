@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use super::kvm::{self, KvmError, check_kvm};
 use super::platform::PLATFORM;
+use super::sys::read_tsc;
 use super::{BootSpec, GuestError, to_json, write_private};
-use crate::launch::read_tsc;
 
 /// Duration of the measurement of the TSC's frequency, for an error of a few parts per million.
 const TSC_INTERVAL: Duration = Duration::from_millis(50);

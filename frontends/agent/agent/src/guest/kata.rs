@@ -31,8 +31,7 @@ use super::service::ServiceGuest;
 use super::trust::TrustMirror;
 use super::{BootSpec, Guest, GuestError, PodDirs, ProcessGuests, io_error};
 use crate::children::ManagedProcess;
-use crate::placement::Placement;
-use crate::sandbox::{Sandbox, SandboxKind};
+use crate::placement::{Placement, Sandbox, SandboxKind};
 
 /// Time allowed for the shim to finish creating a sandbox.
 const SANDBOX_TIMEOUT: Duration = Duration::from_secs(20);

@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use nova_images::{BaseImage, ImageSpec, Machine};
+use nova_launcher::{Jail, Launch, Role};
 use nova_proto::guest::HostLink;
 use tokio::sync::{Mutex, OnceCell};
 
@@ -26,7 +27,6 @@ use super::{
     Accel, BootSpec, Guest, GuestError, config_bytes, io_error, off_thread, serial, virtiofs, wait_for_socket,
 };
 use crate::children::ManagedProcess;
-use crate::launch::{Jail, Launch, Role};
 
 /// Guest CID used with `vhost-device-vsock`. It is private to that process, so all guests can share it.
 const DEVICE_GUEST_CID: u32 = 3;

@@ -15,6 +15,7 @@ mod process;
 mod sandbox;
 mod serial;
 mod service;
+mod sys;
 mod trust;
 mod virtiofs;
 mod vm_config;
@@ -27,12 +28,22 @@ use std::{fs, io};
 
 use nova_images::ImageError;
 use nova_kata::shim::{GuestLocation, ShimError};
+use nova_launcher::{Jail, Launch, Role};
 use nova_model::Backend;
 use nova_proto::spec::Runtime;
 
+use crate::children::{ChildRegistry, ManagedProcess, PodRecord, ProcessRecord};
+use crate::console::{self, GuestAddress, MonitorConfig, TimeLimit};
+use crate::host::dirs;
+use crate::host::path_watch::PathWatch;
+use crate::placement::Placement;
+pub use crate::placement::{Sandbox, SandboxKind};
 pub(crate) use accel::AccelSelector;
 pub use accel::{Accel, AccelPolicy};
+use boot_socket::BootSocket;
 pub use capacity::CappedLinkError;
+use capacity::LinkCapacity;
+use config::{GuestEnvironment, LinkPorts};
 pub(crate) use image::VolumeClaim;
 pub use image::{
     Container, DEFAULT_PIDS_LIMIT, ImageHost, ImageOptions, JailedTools, UnenforceableLimitError, resource_limits,
@@ -44,20 +55,9 @@ pub use microvm::{Microvm, MicrovmOptions, VsockBackend};
 pub use outcome::Outcome;
 pub use process::ProcessGuests;
 pub(crate) use serial::{is_relay_ready, wait_for_relay};
+use service::ServiceGuest;
 pub use trust::{EXPORT_DIR, SANDBOX_TRUST_DIR};
 pub use vm_config::{DEFAULT_IMAGE_CPUS, VmConfig, VmSize};
-
-use crate::children::{ChildRegistry, ManagedProcess, PodRecord, ProcessRecord};
-use crate::console::{self, GuestAddress, MonitorConfig, TimeLimit};
-use crate::dirs;
-use crate::launch::{Jail, Launch, Role};
-use crate::path_watch::PathWatch;
-use crate::placement::Placement;
-pub use crate::sandbox::{Sandbox, SandboxKind};
-use boot_socket::BootSocket;
-use capacity::LinkCapacity;
-use config::{GuestEnvironment, LinkPorts};
-use service::ServiceGuest;
 
 /// Timeout for the muxer to create the hybrid socket.
 const MUXER_TIMEOUT: Duration = Duration::from_secs(20);

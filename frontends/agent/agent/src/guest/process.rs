@@ -14,13 +14,13 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use nova_images::{APP_UID, RELAY_UID};
+use nova_launcher::{ContainerMounts, Jail, Launch, Mounts, Role};
 use nova_proto::guest::HostLink;
 
 use super::capacity::LinkCapacity;
 use super::config::GuestEnvironment;
 use super::image::DeviceSource;
 use super::{BootSpec, Container, Guest, GuestError, config_bytes, io_error, wait_for_socket, write_private};
-use crate::launch::{ContainerMounts, Jail, Launch, Mounts, Role};
 use crate::mux::NON_RELAY_CONNECTIONS;
 
 /// Directory that the launcher populates inside a process guest.

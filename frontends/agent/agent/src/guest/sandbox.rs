@@ -12,6 +12,7 @@
 use std::path::Path;
 
 use nova_kata::shim::GuestLocation;
+use nova_launcher::Launch;
 use nova_proto::link::CONFIG_PORT;
 use nova_proto::uds;
 use serde_json::Map;
@@ -20,8 +21,7 @@ use super::process::{GUEST_RUN, create_link_dir};
 use super::service::{RUNC_SOCKET_DIR, ServiceGuest};
 use super::trust::EXPORT_DIR;
 use super::{BootSpec, Guest, GuestError, ProcessGuests, io_error, wait_for_socket};
-use crate::dirs;
-use crate::launch::Launch;
+use crate::host::dirs;
 
 /// Creates the pod's [`EXPORT_DIR`].
 pub(super) fn create_export_dir(boot: &BootSpec<'_>) -> Result<(), GuestError> {

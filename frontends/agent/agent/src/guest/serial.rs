@@ -10,7 +10,7 @@ use rustix::fs::{FallocateFlags, fallocate};
 use tokio::time::{Instant, sleep};
 
 use crate::children::ManagedProcess;
-use crate::path_watch::PathWatch;
+use crate::host::path_watch::PathWatch;
 
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which the boot of a container's VM has failed. Emulation may be nested.

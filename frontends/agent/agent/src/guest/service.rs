@@ -15,8 +15,7 @@ use super::config::{self, GuestEnvironment};
 use super::process::GUEST_RUN;
 use super::trust::{SANDBOX_TRUST_DIR, TrustMirror};
 use super::{BootSpec, GuestError, to_json};
-use crate::placement::Placement;
-use crate::sandbox::{Sandbox, SandboxKind};
+use crate::placement::{Placement, Sandbox, SandboxKind};
 
 /// Time allowed for a guest to accept its configuration, on top of the relay and forwarder readiness timeout.
 const CONFIG_PUSH_TIMEOUT: Duration = Duration::from_secs(30);

@@ -6,11 +6,11 @@ use std::fs;
 use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
 
+use nova_launcher::{Launch, Share, is_rootless};
+
 use super::image::{ShareOwner, find_program};
 use super::{BootSpec, GuestError, io_error, wait_for_socket};
 use crate::children::ManagedProcess;
-use crate::host::is_rootless;
-use crate::launch::{Launch, Share};
 
 /// Host IDs of guests' users when the agent is the real root: above those of accounts, `/etc/subuid` and systemd's
 /// containers, and below 2^31.

@@ -24,7 +24,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf, Rea
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::Instant;
 
-use crate::sockets::{self, SocketError};
+use crate::host::sockets::{self, SocketError};
 
 /// Connections that a guest needs beyond its relay's: console sessions, syscall requests, and those that are closing.
 pub(crate) const NON_RELAY_CONNECTIONS: usize = 256;

@@ -17,13 +17,13 @@ use super::endpoint::endpoint;
 use super::{DesiredState, Goal, Node, PodDirs};
 use crate::children::{PodRecord, ProcessRecord};
 use crate::console::ContainerStatus;
-use crate::failure::FailureReason;
+use crate::control::table::SlotKey;
 use crate::guest::{Guest, VolumeClaim};
 use crate::history::Step;
 use crate::lock;
 use crate::net::flows::DedicatedNetwork;
 use crate::placement::Placement;
-use crate::table::SlotKey;
+use crate::pods::FailureReason;
 
 /// Key of the dedicated supervisor's network in a link record.
 const NETWORK_KEY: &str = "network";

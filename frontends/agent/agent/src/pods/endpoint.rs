@@ -10,8 +10,8 @@ use nova_proto::spec::Runtime;
 use serde_json::Value;
 
 use super::Node;
-use crate::delivery::SocketStatus;
 use crate::placement::Placement;
+use crate::pods::SocketStatus;
 
 /// Builds the endpoint message for one boot of `placement`. The app is reached through its host `socket` if it has one,
 /// and through its guest otherwise.

@@ -5,17 +5,17 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use nix::sys::signal::Signal::SIGTERM;
+use nova_launcher::Role;
 use nova_proto::container::Message;
 use nova_proto::spec::Runtime;
 use tokio::time::timeout;
 
 use super::Node;
 use crate::console::{self, ContainerStatus};
-use crate::dirs;
 use crate::guest::config::LinkPorts;
 use crate::guest::{BootSpec, Guest, PodDirs, VolumeClaim};
-use crate::launch::Role;
-use crate::path_watch::PathWatch;
+use crate::host::dirs;
+use crate::host::path_watch::PathWatch;
 use crate::placement::Placement;
 
 /// Time allowed for the guest to sync and unmount its disks.

@@ -2,8 +2,10 @@
 
 mod actor;
 mod adopt;
+mod delivery;
 mod desired;
 mod endpoint;
+mod failure;
 mod files;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,6 +13,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use nova_launcher::Role;
 use nova_model::Backend;
 use nova_proto::spec::Runtime;
 use serde::{Deserialize, Serialize};
@@ -19,12 +22,10 @@ use tokio::task::JoinHandle;
 
 use crate::children::ChildRegistry;
 use crate::console::ContainerStatus;
-use crate::delivery::{SocketDelivery, SocketStatus};
-use crate::failure::FailureReason;
+use crate::control::table::EndpointTable;
 use crate::guest::config::LinkPorts;
 use crate::guest::{Accel, GuestDriver, ImageHost, Outcome, PodDirs};
 use crate::history::History;
-use crate::launch::Role;
 use crate::lock;
 use crate::net::flows::FlowManager;
 use crate::net::ipam::Ipam;
@@ -32,13 +33,14 @@ use crate::net::routes::Routes;
 use crate::placement::Placement;
 use crate::supervisors::{StartError, Supervisors};
 use crate::syscalls::SyscallIntegration;
-use crate::table::EndpointTable;
 use actor::PodActor;
 use adopt::AdoptedGuest;
 pub(crate) use adopt::adoptable_addresses;
+pub use delivery::{SocketDelivery, SocketStatus};
 pub(crate) use desired::DesiredState;
 pub use desired::stored_spec;
 use desired::{Goal, SandboxAssignment};
+pub use failure::FailureReason;
 pub use files::FileGuest;
 
 /// A pod's lifecycle phase.

@@ -11,7 +11,7 @@ use nova_proto::ids::WorkloadKey;
 use toml::{Table, Value};
 
 use super::{SupervisorPorts, secrets};
-use crate::dedicated::DedicatedInstance;
+use crate::control::dedicated::DedicatedInstance;
 
 /// Template placeholders for the workload, for example in the bundle path.
 const WORKLOAD_PLACEHOLDER: &str = "{workload}";

@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::path::Path;
 
-use crate::dirs;
+use crate::host::dirs;
 
 /// Name of a supervisor's private directory within its workload's directory.
 pub(super) const PRIVATE_DIR: &str = "own";

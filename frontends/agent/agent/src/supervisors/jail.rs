@@ -13,10 +13,10 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use nova_daemon::files::parent_dir;
+use nova_launcher::{Jail, Role};
 use toml::Table;
 
-use crate::dirs;
-use crate::launch::{Jail, Role};
+use crate::host::dirs;
 
 /// The name is short, because the paths of sockets are limited.
 const DEDICATED_ROOTS: &str = ".d";

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_daemon::backoff::Backoff;
+use nova_launcher::{Launch, vacate_uid};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
 use super::{SupervisorRecord, jail};
 use crate::children::{ManagedProcess, ProcessMarkers, ProcessRecord, RecordStore};
-use crate::launch::{Launch, vacate_uid};
 use crate::net::flows::{DedicatedNetwork, FlowManager};
 
 /// Initial restart delay. The other slot, if there is one, serves in the meantime.

@@ -28,19 +28,18 @@ use std::sync::{Arc, Mutex};
 use nova_proto::ids::WorkloadKey;
 use serde::{Deserialize, Serialize};
 
+use crate::children::ProcessRecord;
+use crate::control::dedicated::DedicatedInstance;
+use crate::lock;
+use crate::net::flows::DedicatedNetwork;
 pub use dedicated::dedicated_state_dir;
+use dedicated::instance_name;
 pub(crate) use dedicated::{DedicatedSupervisors, StartError};
+use managed::ManagedSupervisor;
+pub use managed::SYSCALL_SUPERVISOR;
 pub(crate) use managed::SupervisorLauncher;
 pub use managed::SupervisorStatus;
 pub use options::SupervisorOptions;
-
-use crate::children::ProcessRecord;
-use crate::dedicated::DedicatedInstance;
-use crate::lock;
-use crate::net::flows::DedicatedNetwork;
-use dedicated::instance_name;
-use managed::ManagedSupervisor;
-pub use managed::SYSCALL_SUPERVISOR;
 
 /// The persisted state of a managed supervisor.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

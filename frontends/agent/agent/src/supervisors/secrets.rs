@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use nova_daemon::file_watch::{FileVersions, FileWatcher, versions_in};
 use nova_daemon::files::unless_missing;
 
-use crate::dirs;
+use crate::host::dirs;
 
 /// The subdirectory that becomes `[identity] dir`.
 pub(super) const SVIDS: &str = "svids";

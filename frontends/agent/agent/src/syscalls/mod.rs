@@ -281,7 +281,7 @@ mod tests {
     use nova_profile::{ApproverKeys, Profile, Role};
 
     use super::*;
-    use crate::load::parse;
+    use crate::placement::load::parse;
 
     const TOKEN: [u8; 16] = [7; 16];
     const BACKEND: Backend = Backend::Vsock { cid: 42 };

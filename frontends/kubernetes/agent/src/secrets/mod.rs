@@ -241,7 +241,7 @@ impl Secrets {
         let Some(spire) = spire else { return std::future::pending().await };
 
         loop {
-            let listener = nova_agent::sockets::listen(&dir.join("identity.sock"), 0o660, Some(*supervisor_uid));
+            let listener = nova_agent::host::sockets::listen(&dir.join("identity.sock"), 0o660, Some(*supervisor_uid));
             match listener {
                 Ok(listener) => spire::forward(listener, spire, *supervisor_uid).await,
                 Err(error) => tracing::error!(%error, "failed to serve SVIDs; retrying"),

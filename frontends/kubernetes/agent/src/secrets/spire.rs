@@ -8,7 +8,7 @@ use nova_daemon::unix::{UnixListener, UnixStream};
 /// it could not attest the supervisors, which run outside any pod.
 pub(super) async fn forward(listener: UnixListener, spire: &Path, supervisor_uid: u32) {
     let uids = vec![nix::unistd::geteuid().as_raw(), supervisor_uid];
-    nova_agent::sockets::serve(listener, uids, "use the supervisor's own socket", |mut client| {
+    nova_agent::host::sockets::serve(listener, uids, "use the supervisor's own socket", |mut client| {
         let spire = spire.to_owned();
         async move {
             match UnixStream::connect(&spire).await {

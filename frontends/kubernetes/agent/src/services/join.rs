@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Service, ServicePort};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointSlice};
 use kube::ResourceExt;
 use kube::runtime::watcher::Event;
-use nova_agent::table::ServiceChanges;
+use nova_agent::control::table::ServiceChanges;
 use nova_kube_api::inventory::{ListedPod, PodInventory};
 use nova_proto::control as proto;
 use prost::Message;

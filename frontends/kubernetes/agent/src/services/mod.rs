@@ -20,7 +20,7 @@ use futures_util::{Stream, StreamExt};
 use kube::runtime::watcher::{self, Event, watcher};
 use kube::{Api, Resource};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
-use nova_agent::table::EndpointTable;
+use nova_agent::control::table::EndpointTable;
 use nova_daemon::backoff::Backoff;
 use nova_kube_api::guard::Guarded;
 use serde::de::DeserializeOwned;

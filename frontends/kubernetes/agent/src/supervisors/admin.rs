@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nova_agent::Agent;
+use nova_agent::control::table::SlotKey;
 use nova_agent::pods::Phase;
-use nova_agent::table::SlotKey;
 use nova_daemon::admin::call_async;
 use nova_proto::admin::supervisor::{EndpointView, Prerequisite, Request};
 use nova_proto::phase::{Phase as EndpointPhase, PhaseReason};

@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_agent::table::SlotKey;
+use nova_agent::control::table::SlotKey;
 use nova_agent::{Agent, SYSCALL_SUPERVISOR, shared_name};
 use nova_proto::admin::supervisor::{EndpointView, Request};
 use nova_proto::admin::{Readiness, ReadinessCheck};

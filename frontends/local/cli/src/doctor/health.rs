@@ -10,8 +10,7 @@ use std::{fs, thread};
 
 use nix::sys::socket::{getsockopt, sockopt};
 use nova_agent::admin::{AdminRequest, NodeStatus, SOCKET_NAME};
-use nova_agent::failure::FailureReason;
-use nova_agent::pods::{Phase, PodStatus};
+use nova_agent::pods::{FailureReason, Phase, PodStatus};
 use nova_daemon::admin::{CallError, call};
 use nova_proto::admin::supervisor::{EndpointView, Prerequisite, Request};
 use nova_proto::admin::{ErrorCode, Problem, ProblemCode, Readiness};

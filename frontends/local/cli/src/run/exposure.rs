@@ -6,7 +6,7 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use nix::unistd::geteuid;
-use nova_agent::host::is_rootless;
+use nova_launcher::is_rootless;
 use nova_local::home::Home;
 use nova_local::{records, secret};
 use nova_proto::local::Workload;

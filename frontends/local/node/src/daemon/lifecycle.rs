@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use nix::sys::signal::Signal::SIGKILL;
 use nova_agent::console;
-use nova_agent::path_watch::PathWatch;
+use nova_agent::host::path_watch::PathWatch;
 use nova_agent::pods::Phase;
 use nova_model::RestartPolicy;
 use nova_proto::container::{Message, MessageReader};

@@ -59,7 +59,7 @@ pub fn run(home: &Home) -> anyhow::Result<()> {
 
 async fn serve(home: &Home, pid_file: &File) -> anyhow::Result<()> {
     // Clients wait in the backlog until the node is ready.
-    let listener = nova_agent::sockets::listen(&home.api_socket(), 0o600, None)?;
+    let listener = nova_agent::host::sockets::listen(&home.api_socket(), 0o600, None)?;
 
     let allocation = Allocation::load(home)?;
     config::write(home, &allocation)?;

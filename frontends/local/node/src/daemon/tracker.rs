@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use nova_agent::console::ContainerStatus;
 use nova_agent::guest::Accel;
-use nova_agent::path_watch::PathWatch;
+use nova_agent::host::path_watch::PathWatch;
 use nova_agent::pods::{Phase, PodStatus};
 use nova_proto::control;
 use nova_proto::local::{EventKind, State, WorkloadStatus};

@@ -12,8 +12,8 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
-use nova_agent::launch::{Jail, Launch, Role};
 use nova_daemon::files::{parent_dir, read_bounded};
+use nova_launcher::{Jail, Launch, Role};
 use rustix::fs::{MemfdFlags, memfd_create};
 
 use super::space::DiskWatch;

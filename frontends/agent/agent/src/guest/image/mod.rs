@@ -29,7 +29,7 @@ pub use self::tools::JailedTools;
 use super::boot_queue::BootQueue;
 use super::{GuestDriver, GuestError, io_error, off_thread};
 use crate::console::ContainerStatus;
-use crate::dirs;
+use crate::host::dirs;
 use crate::placement::Placement;
 
 /// Directories searched after `PATH`, which lacks them for ordinary users.

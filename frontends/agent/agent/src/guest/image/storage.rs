@@ -12,15 +12,15 @@ use std::sync::{Arc, Mutex};
 
 use nova_daemon::files;
 use nova_images::store::{Image, ImageStore, Tool, ToolRunner};
+use nova_launcher::{SHARED_FILE_NAME, STORAGE_DIR, Share, is_rootless};
 use nova_model::MountSource as Requested;
 use nova_proto::container::{Mount, MountSource, Storage, VOLUME_DATA_DIR};
 
 use super::find_program;
 use super::tools::JailedTools;
 use crate::guest::{GuestError, io_error};
-use crate::host::is_rootless;
-use crate::launch::{SHARED_FILE_NAME, STORAGE_DIR, Share};
-use crate::{dirs, lock};
+use crate::host::dirs;
+use crate::lock;
 
 /// The subdirectory of a container's directory that holds its writable layer.
 pub(crate) const LAYER_DIR: &str = "layer";

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use nova_images::store::{Tool, ToolRunner};
+use nova_launcher::{Jail, Launch, Role};
 
 use crate::host::find_in;
-use crate::launch::{Jail, Launch, Role};
 
 /// A [`ToolRunner`] whose tools reach only their input and their output.
 #[derive(Debug, Clone)]

@@ -8,11 +8,10 @@ use tokio::time::Instant;
 
 use super::PodActor;
 use crate::children::EndRecord;
-use crate::failure::FailureReason;
 use crate::guest::Outcome;
 use crate::history::Step;
 use crate::placement::Placement;
-use crate::pods::{DesiredState, Goal, Node, Phase};
+use crate::pods::{DesiredState, FailureReason, Goal, Node, Phase};
 
 /// Docker's delays between restarts, which double from the first to the second.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);

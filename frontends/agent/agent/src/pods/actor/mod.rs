@@ -28,12 +28,12 @@ use tokio::time::Instant;
 use self::exit::EndedBoot;
 use super::endpoint::endpoint;
 use super::{DesiredState, Goal, Node, Phase, PodStatus, SandboxAssignment};
-use crate::failure::FailureReason;
-use crate::generation::changed_immutable_field;
+use crate::control::generation::changed_immutable_field;
 use crate::guest::{Accel, Guest, PodDirs, VolumeClaim, wait_for_relay};
 use crate::history::Step;
 use crate::net::flows::IngressMode;
 use crate::placement::Placement;
+use crate::pods::FailureReason;
 
 pub(super) struct PodActor {
     node: Arc<Node>,

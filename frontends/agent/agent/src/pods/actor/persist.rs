@@ -9,10 +9,9 @@ use tokio::time::Instant;
 
 use super::{PodActor, PodInstance, PodResources};
 use crate::children::BootRecord;
-use crate::failure::FailureReason;
 use crate::lock;
 use crate::placement::Placement;
-use crate::pods::{Node, Phase};
+use crate::pods::{FailureReason, Node, Phase};
 
 /// Time allowed for supervisors to reconnect after an agent restart. Their backoff is capped at 5 s.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(6);

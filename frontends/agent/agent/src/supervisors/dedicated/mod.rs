@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::{fs, io};
 
+use nova_launcher::{Role, VacateError, vacate_uid};
 use nova_proto::ids::WorkloadKey;
 use sha2::{Digest, Sha256};
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard, watch};
@@ -18,11 +19,11 @@ use super::managed::{ManagedSupervisor, SupervisorLauncher};
 use super::secrets::{self, SecretsDir};
 use super::{SupervisorPorts, SupervisorRecord, SupervisorStatus, jail, managed};
 use crate::children::IdRange;
-use crate::dedicated::{self, DedicatedInstance};
-use crate::launch::{Role, VacateError, vacate_uid};
+use crate::control::dedicated::{self, DedicatedInstance};
+use crate::control::table::EndpointTable;
+use crate::host::{dirs, sockets};
+use crate::lock;
 use crate::net::flows::{DedicatedNetwork, FlowError, FlowManager};
-use crate::table::EndpointTable;
-use crate::{dirs, lock, sockets};
 
 /// The size of `sun_path`, without its terminator.
 const MAX_SOCKET_PATH_LEN: usize = 107;

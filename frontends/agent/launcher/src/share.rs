@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use super::sys::set_mount_attributes;
 
 /// Name of a shared file in its view.
-pub(crate) const FILE_NAME: &str = "file";
+pub const SHARED_FILE_NAME: &str = "file";
 /// File systems that give access to the host's processes, devices or kernel settings.
 const KERNEL_FILE_SYSTEMS: [&str; 12] = [
     "proc",
@@ -48,7 +48,9 @@ const MAX_SYMLINKS: usize = 40;
 /// A host directory or file for a guest.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Share {
+    /// The path on the host, without symlinks.
     pub source: PathBuf,
+    /// Whether the guest is denied write access.
     pub read_only: bool,
     /// Directories that the guest must not reach.
     pub private: Vec<PathBuf>,
@@ -59,7 +61,7 @@ pub struct Share {
 
 impl Share {
     /// Returns the private directory or kernel file system that contains the source, if any.
-    pub(crate) fn forbidden_ancestor(&self) -> io::Result<Option<PathBuf>> {
+    pub fn forbidden_ancestor(&self) -> io::Result<Option<PathBuf>> {
         let source = self.source.canonicalize()?;
         let mounts = MountTable::read()?;
         let mut hidden = private_paths(&self.private, &mounts).into_iter().chain(kernel_paths(&mounts));
@@ -67,7 +69,7 @@ impl Share {
     }
 
     /// Opens the source with `O_PATH`.
-    pub(crate) fn open_source(&self) -> io::Result<fs::File> {
+    pub fn open_source(&self) -> io::Result<fs::File> {
         match openat2(CWD, &self.source, OFlags::PATH | OFlags::CLOEXEC, Mode::empty(), ResolveFlags::NO_SYMLINKS) {
             Err(Errno::LOOP) => Err(io::Error::other("the path contains a symlink; remove it, or share the real path")),
             opened => Ok(opened?.into()),
@@ -166,7 +168,7 @@ fn kernel_paths(mounts: &MountTable) -> impl Iterator<Item = PathBuf> {
     kernel_mounts.map(|mount| mount.mount_point.clone())
 }
 
-/// Mounts a view at the directory `target`. A file becomes its only entry, [`FILE_NAME`].
+/// Mounts a view at the directory `target`. A file becomes its only entry, [`SHARED_FILE_NAME`].
 pub(super) fn mount_view(tree: &OwnedFd, target: &Path) -> anyhow::Result<()> {
     let context = || format!("failed to mount a share at {}", target.display());
     if FileType::from_raw_mode(fstat(tree)?.st_mode).is_dir() {
@@ -174,10 +176,10 @@ pub(super) fn mount_view(tree: &OwnedFd, target: &Path) -> anyhow::Result<()> {
     }
 
     mount(Some("tmpfs"), target, Some("tmpfs"), MsFlags::empty(), Some("mode=0755")).with_context(context)?;
-    fs::write(target.join(FILE_NAME), "").with_context(context)?;
+    fs::write(target.join(SHARED_FILE_NAME), "").with_context(context)?;
     let read_only = MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
     mount(None::<&str>, target, None::<&str>, read_only, None::<&str>).with_context(context)?;
-    attach(tree, &target.join(FILE_NAME)).with_context(context)
+    attach(tree, &target.join(SHARED_FILE_NAME)).with_context(context)
 }
 
 /// Clones the mounts at `path`, or at `dir` if that is empty. A final symlink is not followed.

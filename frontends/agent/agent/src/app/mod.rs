@@ -1,5 +1,8 @@
 //! Startup, main loop and shutdown of the node agent.
 
+mod isolation;
+mod replicas;
+
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fs;
@@ -15,24 +18,25 @@ use nova_daemon::watchdog;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
+use self::replicas::ReplicaSource;
 use crate::agent::Agent;
 use crate::children::{ChildRegistry, RecordStore};
 use crate::cli::{GuestKind, RouteMode, RunOptions};
-use crate::delivery::SocketDelivery;
+use crate::control::server;
+use crate::control::table::EndpointTable;
 use crate::guest::config::LinkPorts;
 use crate::guest::{GuestDriver, ImageHost, JailedTools, Microvm, ProcessGuests};
 use crate::history::{History, now_ms};
-use crate::load::{load, print_diagnostics};
+use crate::host::{dirs, sockets};
 use crate::net::flows::FlowManager;
 use crate::net::ipam::Ipam;
 use crate::net::routes::Routes;
 use crate::placement::Placement;
-use crate::pods::{self, DesiredState, Node};
-use crate::replicas::ReplicaSource;
+use crate::placement::load::{load_placements, print_diagnostics};
+use crate::pods::{self, DesiredState, Node, SocketDelivery};
 use crate::supervisors::{self, DedicatedSupervisors, SupervisorLauncher, SupervisorRecord, Supervisors};
 use crate::syscalls::SyscallIntegration;
-use crate::table::EndpointTable;
-use crate::{admin, capability, controller, dirs, isolation, server, sockets};
+use crate::{admin, capability, controller};
 
 /// The store of supervisor records, and the records left in it by a previous agent.
 type SupervisorState = (RecordStore<SupervisorRecord>, BTreeMap<String, SupervisorRecord>);
@@ -97,7 +101,7 @@ pub async fn run_with(
 }
 
 fn initial_placements(path: &Path, options: &RunOptions) -> anyhow::Result<Vec<Placement>> {
-    load(path, options.node.as_deref(), options.supervisors.trust_domain.as_deref()).map_err(|report| {
+    load_placements(path, options.node.as_deref(), options.supervisors.trust_domain.as_deref()).map_err(|report| {
         print_diagnostics(&report, "nothing was started");
         anyhow::anyhow!("found {} error(s) in {}", report.problems.len(), path.display())
     })

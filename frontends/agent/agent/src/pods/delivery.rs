@@ -138,7 +138,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::load::parse;
+    use crate::placement::load::parse;
 
     const ROOT: &str = "/run/aether/uds";
     const UID: &str = "0d3c7b1e-9f52-4c1b-a5c0-6f0e4a1d2b3c";
@@ -230,13 +230,13 @@ mod tests {
 
     #[test]
     fn docs_have_valid_example_and_reasons() {
-        let guide = include_str!("../../../../docs/node/host-apps.md");
+        let guide = include_str!("../../../../../docs/node/host-apps.md");
         let mut examples = guide.split("```yaml\n").skip(1).filter_map(|rest| rest.split("```").next());
         let example = examples.find(|text| text.contains("runtime_class: external")).unwrap();
         let placement = parse("host-apps.md", example, None, None).unwrap().remove(0);
         assert_eq!(outcome(&SocketDelivery::new(Some(ROOT.into())), &placement), Some(delivered("app.sock")));
 
-        let page = include_str!("../../../../docs/reference/sockets.md");
+        let page = include_str!("../../../../../docs/reference/sockets.md");
 
         // A placement always has a uid.
         for reason in UdsRejectReason::ALL.into_iter().filter(|reason| *reason != UdsRejectReason::NoUid) {

@@ -24,7 +24,7 @@ pub(super) struct SandboxView {
 
 impl Launch {
     /// Describes a child that runs in the network namespace `netns`, and sees only `mounts` in `/run/nova`.
-    pub(crate) fn in_sandbox(
+    pub fn in_sandbox(
         command: Vec<String>,
         netns: &Path,
         stage: PathBuf,
@@ -36,7 +36,7 @@ impl Launch {
 
     /// Runs the child in a leaf of the cgroup `parent`.
     #[must_use]
-    pub(crate) fn in_cgroup(self, parent: &Path) -> Self {
+    pub fn in_cgroup(self, parent: &Path) -> Self {
         Self { cgroup: Some(parent.to_owned()), ..self }
     }
 }

@@ -17,9 +17,9 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::log_throttle::{LogThrottle, truncate_for_log};
-use crate::sockets;
-use crate::table::{EndpointTable, SessionId};
+use crate::control::log_throttle::{LogThrottle, truncate_for_log};
+use crate::control::table::{EndpointTable, SessionId};
+use crate::host::sockets;
 
 /// Time allowed for a supervisor to send its hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);

@@ -11,7 +11,7 @@ use nova_model::yaml::MAX_FILE_BYTES;
 use nova_model::{DEV_TRUST_DOMAIN, Replicas};
 
 use crate::cli::RunOptions;
-use crate::table::EndpointTable;
+use crate::control::table::EndpointTable;
 
 /// The watched workload table: `--workloads`, or else the placements file.
 pub(crate) struct ReplicaSource {

@@ -3,7 +3,7 @@
 use nix::unistd::geteuid;
 use serde::{Deserialize, Serialize};
 
-use crate::host::is_rootless;
+use crate::userns::is_rootless;
 
 /// The users of jailed processes on a root node. They are above the IDs of accounts, `/etc/subuid`, systemd's
 /// containers and the files in shares, and below 2^31.

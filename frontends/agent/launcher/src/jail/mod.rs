@@ -85,7 +85,7 @@ impl Jail {
     }
 
     /// Like [`Self::write`], but symlinks are followed, within the jail.
-    pub(crate) fn write_with_symlinks(&mut self, path: impl Into<PathBuf>) {
+    pub fn write_with_symlinks(&mut self, path: impl Into<PathBuf>) {
         self.paths.insert(path.into(), Access::WriteWithSymlinks);
     }
 
@@ -95,7 +95,7 @@ impl Jail {
     }
 
     /// Adds a device, if this host has it.
-    pub(crate) fn device(&mut self, path: impl Into<PathBuf>) {
+    pub fn device(&mut self, path: impl Into<PathBuf>) {
         self.paths.insert(path.into(), Access::Device);
     }
 
@@ -105,7 +105,7 @@ impl Jail {
     }
 
     /// Makes the certificates in the PEM file at `path` the program's system roots.
-    pub(crate) fn trust(&mut self, path: &Path) {
+    pub fn trust(&mut self, path: &Path) {
         self.read(path);
         self.env("SSL_CERT_FILE", path.to_string_lossy());
     }

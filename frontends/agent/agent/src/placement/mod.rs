@@ -1,5 +1,8 @@
 //! A pod as assigned to the node agent: an endpoint for the supervisor and the guest that backs it.
 
+pub(crate) mod load;
+mod sandbox;
+
 use nova_daemon::report::InvalidFieldError;
 use nova_model::spec::{PodSpec, SocketPolicySpec, SpecError, Validator};
 use nova_model::{Backend, Endpoint, Launch, PortTarget, RestartPolicy, SocketSelection};
@@ -8,7 +11,7 @@ use nova_proto::spec::Runtime;
 use nova_proto::uds::{self, Origin};
 use serde::{Deserialize, Serialize};
 
-use crate::sandbox::Sandbox;
+pub use self::sandbox::{Sandbox, SandboxKind};
 
 /// Default file name of the hybrid vsock socket.
 const DEFAULT_SOCKET_FILE: &str = "v.sock";

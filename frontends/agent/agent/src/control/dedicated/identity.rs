@@ -16,8 +16,8 @@ use tokio_stream::Stream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
-use crate::log_throttle::LogThrottle;
-use crate::table::EndpointTable;
+use crate::control::log_throttle::LogThrottle;
+use crate::control::table::EndpointTable;
 
 /// A response stream forwarded from the SPIRE agent.
 type ForwardedStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;

@@ -1,5 +1,5 @@
 //! System calls that have no safe wrapper in our dependencies.
-#![allow(unsafe_code, reason = "seccomp(2), close_range(2), mount_setattr(2) and RDTSC have no safe wrapper")]
+#![allow(unsafe_code, reason = "seccomp(2), close_range(2) and mount_setattr(2) have no safe wrapper")]
 
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::{io, ptr};
@@ -50,16 +50,6 @@ pub(super) fn close_inherited_fds_on_exec() -> io::Result<()> {
     let result = unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC) };
     Errno::result(result)?;
     Ok(())
-}
-
-/// Reads the time stamp counter, if the processor has one.
-pub(crate) fn read_tsc() -> Option<u64> {
-    #[cfg(target_arch = "x86_64")]
-    // SAFETY: every x86-64 processor has the instruction, which accesses no memory.
-    let ticks = Some(unsafe { std::arch::x86_64::_rdtsc() });
-    #[cfg(not(target_arch = "x86_64"))]
-    let ticks = None;
-    ticks
 }
 
 /// Sets `MOUNT_ATTR_*` flags on all mounts of a tree, and makes them private, so that it gains no mount without them.

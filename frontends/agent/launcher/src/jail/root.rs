@@ -17,9 +17,9 @@ use rustix::fs::{CWD, FileType, OFlags, ResolveFlags, fstat, openat2};
 use serde::{Deserialize, Serialize};
 
 use super::role::Role;
-use crate::launch::mounts::make_private;
-use crate::launch::share::{attach, clone_tree, cover};
-use crate::launch::sys::set_mount_attributes;
+use crate::mounts::make_private;
+use crate::share::{attach, clone_tree, cover};
+use crate::sys::set_mount_attributes;
 
 /// The mount point of the new root until the pivot. Any directory will do, because all sources are open by then.
 const STAGE: &str = "/dev";

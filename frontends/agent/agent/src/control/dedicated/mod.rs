@@ -26,9 +26,9 @@ use nova_proto::ids::WorkloadKey;
 use tonic::body::Body;
 use tonic::codegen::Service;
 
-use crate::server::{self, ControlServer};
-use crate::sockets;
-use crate::table::EndpointTable;
+use crate::control::server::{self, ControlServer};
+use crate::control::table::EndpointTable;
+use crate::host::sockets;
 use identity::IdentityProxy;
 
 /// HTTP/2 keepalive interval.

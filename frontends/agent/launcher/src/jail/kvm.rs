@@ -8,7 +8,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, SFlag, mknod};
 use rustix::fs::CWD;
 
-use crate::launch::share::{attach, clone_tree};
+use crate::share::{attach, clone_tree};
 
 const DEVICE: &str = "/dev/kvm";
 

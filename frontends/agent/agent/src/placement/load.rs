@@ -16,7 +16,7 @@ use crate::placement::Placement;
 ///
 /// # Errors
 /// Returns every diagnostic, each with its location and remedy.
-pub fn load(path: &Path, node: Option<&str>, trust_domain: Option<&str>) -> Result<Vec<Placement>, Report> {
+pub fn load_placements(path: &Path, node: Option<&str>, trust_domain: Option<&str>) -> Result<Vec<Placement>, Report> {
     let file = path.display().to_string();
     let bytes = files::read(path, MAX_FILE_BYTES as u64).map_err(|error| {
         let error = InvalidFieldError::new("", format!("failed to read: {error}"), "pass a readable placements file");
@@ -27,8 +27,13 @@ pub fn load(path: &Path, node: Option<&str>, trust_domain: Option<&str>) -> Resu
     parse(&file, text, node, trust_domain)
 }
 
-/// Like [`load`], but parses `text`.
-pub fn parse(file: &str, text: &str, node: Option<&str>, trust_domain: Option<&str>) -> Result<Vec<Placement>, Report> {
+/// Like [`load_placements`], but parses `text`.
+pub(crate) fn parse(
+    file: &str,
+    text: &str,
+    node: Option<&str>,
+    trust_domain: Option<&str>,
+) -> Result<Vec<Placement>, Report> {
     let table = nova_model::parse_with_trust_domain(file, text, trust_domain.unwrap_or(DEV_TRUST_DOMAIN))?;
     let is_local = |row: &nova_model::Placement| row.node.is_none() || node.is_none() || row.node.as_deref() == node;
 

@@ -30,6 +30,7 @@ mod overlay;
 mod sandbox;
 mod share;
 mod sys;
+mod userns;
 mod vacate;
 
 use std::fs::File;
@@ -48,16 +49,14 @@ use serde::{Deserialize, Serialize};
 
 use cgroup::GuestCgroup;
 pub use jail::{Jail, Role};
-pub use mounts::Mounts;
-pub(crate) use mounts::{ContainerMounts, STORAGE_DIR};
+pub use mounts::{ContainerMounts, Mounts, STORAGE_DIR};
 use overlay::Overlays;
-pub(crate) use share::FILE_NAME as SHARED_FILE_NAME;
-pub use share::Share;
-pub(crate) use sys::read_tsc;
+pub use share::{SHARED_FILE_NAME, Share};
+pub use userns::{is_rootless, unshare_user};
 pub use vacate::{VacateError, kill_user_processes, vacate_uid};
 
 /// Name of the hidden subcommand.
-pub(crate) const SUBCOMMAND: &str = "launch";
+const SUBCOMMAND: &str = "launch";
 /// Time between asking a guest to stop and killing it.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// Grace period for a supervisor, which has connections to drain.
@@ -65,7 +64,7 @@ const SUPERVISOR_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Extra time allowed for the monitor process above a supervisor.
 const MONITOR_MARGIN: Duration = Duration::from_secs(3);
 /// Error message for a failed `unshare(2)`.
-pub(crate) const UNSHARE_ERROR: &str =
+pub const UNSHARE_ERROR: &str =
     "cannot create namespaces: run nova-agent as root, or inside `unshare --user --map-root-user --net --mount`";
 
 /// Describes how to start a child process.
@@ -133,7 +132,7 @@ impl Launch {
     }
 
     /// Describes a supervisor that uses only Unix sockets, and runs in a new network namespace.
-    pub(crate) fn offline_supervisor(command: Vec<String>) -> Self {
+    pub fn offline_supervisor(command: Vec<String>) -> Self {
         Self::new(command, Network::OfOfflineSupervisor)
     }
 
@@ -166,13 +165,13 @@ impl Launch {
 
     /// Gives the child its own PID and mount namespaces.
     #[must_use]
-    pub(crate) fn with_mounts(self, mounts: Mounts) -> Self {
+    pub fn with_mounts(self, mounts: Mounts) -> Self {
         Self { mounts: Some(mounts), ..self }
     }
 
     /// Gives a child with its own mounts a new cgroup at `dir`, as the root of its cgroup namespace.
     #[must_use]
-    pub(crate) fn with_guest_cgroup(self, dir: Option<PathBuf>) -> Self {
+    pub fn with_guest_cgroup(self, dir: Option<PathBuf>) -> Self {
         Self { guest_cgroup: dir, ..self }
     }
 
@@ -184,7 +183,7 @@ impl Launch {
 
     /// Passes disk images to QEMU as descriptors, so that its user needs no access to them.
     #[must_use]
-    pub(crate) fn with_disks(self, disks: Vec<(PathBuf, bool)>) -> Self {
+    pub fn with_disks(self, disks: Vec<(PathBuf, bool)>) -> Self {
         Self { disks, ..self }
     }
 
@@ -196,23 +195,23 @@ impl Launch {
 
     /// Lets the child set setuid bits in its share, which no other user of the host may be able to reach.
     #[must_use]
-    pub(crate) fn allow_setuid(self) -> Self {
+    pub fn allow_setuid(self) -> Self {
         Self { allows_setuid: true, ..self }
     }
 
     /// Lets the child outlive the agent. The caller must send the start signal once the child is recorded.
     #[must_use]
-    pub(crate) fn detached(self) -> Self {
+    pub fn detached(self) -> Self {
         Self { parent: None, ..self }
     }
 
     /// Returns whether the child outlives the agent. If so, it waits for one byte on stdin before starting.
-    pub(crate) fn is_detached(&self) -> bool {
+    pub fn is_detached(&self) -> bool {
         self.parent.is_none()
     }
 
     /// Returns how long the child may take to exit after a stop request.
-    pub(crate) fn grace_period(&self) -> Duration {
+    pub fn grace_period(&self) -> Duration {
         if self.is_supervisor() { SUPERVISOR_GRACE_PERIOD + MONITOR_MARGIN } else { GRACE_PERIOD }
     }
 

@@ -1,8 +1,11 @@
-//! Queries about this host, shared with the `nova` command.
+//! The programs, processes, files and sockets of this host, shared with the `nova` command.
+
+pub(crate) mod dirs;
+pub mod path_watch;
+pub mod sockets;
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use nix::sys::signal::Signal;
 
@@ -21,21 +24,6 @@ pub fn newest_kernel(dir: &Path) -> Option<PathBuf> {
 
 fn version_numbers(name: &str) -> Vec<u32> {
     name.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok()).collect()
-}
-
-/// Returns unshare(1) with the options that make the caller root of a new user namespace.
-///
-/// It runs through the wrapper in `install_dir`, to which nova's AppArmor profile attaches. A build directory has none.
-pub fn unshare_user(install_dir: &Path) -> Command {
-    let wrapper = install_dir.join("nova-unshare");
-    let mut command = if wrapper.is_file() { Command::new(wrapper) } else { Command::new("unshare") };
-    command.args(["--user", "--map-root-user"]);
-    command
-}
-
-/// Returns whether this process is in a user namespace that maps only some IDs, whose root is not the host's.
-pub fn is_rootless() -> bool {
-    fs::read_to_string("/proc/self/uid_map").is_ok_and(|map| !map.contains(&u32::MAX.to_string()))
 }
 
 /// Returns the kernel's boot ID and the process's start time in clock ticks since boot, or `None` if it has exited.

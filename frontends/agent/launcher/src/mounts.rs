@@ -18,7 +18,7 @@ const NONE: Option<&str> = None;
 const MS_NOSYMFOLLOW: MsFlags = MsFlags::from_bits_retain(256);
 
 /// Directory of a container's file systems in a process guest.
-pub(crate) const STORAGE_DIR: &str = "/run/nova/storage";
+pub const STORAGE_DIR: &str = "/run/nova/storage";
 
 /// The file system layout of a process guest.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -36,19 +36,20 @@ pub struct Mounts {
     pub sockets_gid: Option<u32>,
     /// Paths to cover with empty directories.
     pub hide: Vec<PathBuf>,
+    /// Set if the guest runs an image.
     #[serde(default)]
-    pub(crate) container: Option<ContainerMounts>,
+    pub container: Option<ContainerMounts>,
 }
 
 /// The additional mounts of a process guest that runs an image.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub(crate) struct ContainerMounts {
+pub struct ContainerMounts {
     /// Mounted at `/run/nova/crun`.
-    pub(crate) crun: PathBuf,
+    pub crun: PathBuf,
     /// Directories of the agent, by their names in [`STORAGE_DIR`].
-    pub(crate) directories: Vec<(String, PathBuf)>,
+    pub directories: Vec<(String, PathBuf)>,
     /// Shares, by their names in [`STORAGE_DIR`].
-    pub(crate) shares: Vec<(String, Share)>,
+    pub shares: Vec<(String, Share)>,
 }
 
 /// Stops mount propagation in both directions. The caller must be in its own mount namespace.

@@ -14,7 +14,7 @@ use rustix::thread::{
 use serde::{Deserialize, Serialize};
 
 use super::role::Role;
-use crate::launch::confine::install_filter;
+use crate::confine::install_filter;
 
 /// Maximum heap of a repository tool, in bytes. A few small Git objects can describe a tree of any size.
 const MAX_REPOSITORY_HEAP: u64 = 4 << 30;

@@ -17,7 +17,7 @@ use rustix::net::{RecvFlags, recv};
 use super::apparmor::AppArmorLabel;
 use super::jail::{Jail, Role, VARIABLES};
 use super::{Launch, monitor, sys};
-use crate::host::unshare_user;
+use crate::userns::unshare_user;
 
 impl Launch {
     /// Runs the child in `jail`. The launcher must be started as PID 1 of a new PID namespace.
@@ -26,7 +26,8 @@ impl Launch {
         Self { jail: Some(jail), ..self }
     }
 
-    pub(crate) fn is_jailed(&self) -> bool {
+    /// Returns whether the child runs in a jail.
+    pub fn is_jailed(&self) -> bool {
         self.jail.is_some()
     }
 
