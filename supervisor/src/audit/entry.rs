@@ -8,6 +8,7 @@ use std::time::{Instant, SystemTime};
 use http::{HeaderMap, request};
 use nova_audit::Reason;
 use nova_engine::input::{Direction, Input};
+use nova_framing::serialized_len;
 use nova_model::host::Authority;
 use nova_proto::ids::PodUid;
 use tracing::Span;
@@ -18,7 +19,6 @@ use super::sink::{AuditSink, next_decision_id};
 use super::span::RecordSpan;
 use crate::endpoint::EndpointSpec;
 use crate::endpoint::services::Route;
-use crate::protocol::framing::serialized_len;
 use crate::protocol::trace_context::TraceId;
 
 /// Maximum addresses in a record besides the chosen one.

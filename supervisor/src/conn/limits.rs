@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::Frame;
+use nova_framing::MessageLimits;
+use nova_framing::deadline::LazyTimer;
 use nova_model::Limits;
 use tokio::time::Instant;
 
 use crate::endpoint::Endpoint;
 use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::limits::flow::Flow;
-use crate::protocol::framing::MessageLimits;
-use crate::protocol::framing::deadline::LazyTimer;
 
 /// Limits for one HTTP server connection.
 pub struct HttpLimits {

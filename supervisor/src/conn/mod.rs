@@ -23,13 +23,13 @@ use std::time::Instant;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use nova_engine::input::Direction;
+use nova_framing::io::ValidatedIo;
 
 use crate::audit::{AuditSink, Record, RecordKind};
 use crate::cause::log_cause;
 use crate::endpoint::{Admission, Endpoint, EndpointSpec};
 use crate::identity::PeerIdentity;
 use crate::net::stream::PrefixedStream;
-use crate::protocol::framing::io::ValidatedIo;
 
 pub use close_watcher::{CloseWatcher, ConnectionEvent, PeerWatcher, until_close_deadline, until_closed};
 pub use interim::InterimResponses;

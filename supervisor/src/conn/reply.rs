@@ -5,12 +5,12 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body_util::Full;
 use nova_audit::{PublicReason, Reason};
+use nova_framing::RejectionDiagnostic;
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use serde::Serialize;
 
 use super::body::ResponseBody;
 use crate::audit::{Entry, next_decision_id};
-use crate::protocol::framing::RejectionDiagnostic;
 use crate::protocol::preamble::{REFUSAL, Refusal};
 
 /// Response header that carries the decision ID.

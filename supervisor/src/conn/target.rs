@@ -7,9 +7,9 @@ use http::{Method, Uri};
 use nova_audit::Reason;
 use nova_engine::method_guard;
 use nova_engine::path::CanonicalPath;
+use nova_framing::unescape_target;
 
 use crate::audit::Record;
-use crate::protocol::framing::unescape_target;
 
 /// Returns the canonical path of `uri`, noting any parse error in `record`. `*` is valid only for OPTIONS.
 ///

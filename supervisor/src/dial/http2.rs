@@ -10,12 +10,12 @@ use h2::SendStream;
 use h2::client::SendRequest;
 use http::{HeaderMap, Request, Response, StatusCode};
 use hyper::body::Body;
+use nova_framing::OpenedStreams;
 use tracing::Instrument;
 
 use crate::cause::log_cause;
 use crate::conn::body::{H2ResponseBody, RequestBody, UploadTask, UpstreamBody};
 use crate::limits::memory;
-use crate::protocol::framing::OpenedStreams;
 
 /// Number of body frames that are queued without waiting for send capacity, which h2 assigns only once it has written
 /// the head. A unary call, which is one message and possibly an empty last frame, then needs one write and no task.

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use crate::protocol::framing::PeerActivity;
+use nova_framing::PeerActivity;
 
 pub(super) const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Silent ticks before a PING.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use nova_engine::data::EgressTarget;
 use nova_engine::engine::CaCertificates;
+use nova_framing::MessageLimits;
 use nova_model::{Ceiling, PortTarget};
 use nova_proto::ids::PodUid;
 
@@ -17,7 +18,6 @@ use crate::authz::Permit;
 use crate::endpoint::services::Alias;
 use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::net::guest::visible_client;
-use crate::protocol::framing::MessageLimits;
 
 /// Requests share upstream connections only if their keys are equal.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

@@ -36,6 +36,7 @@ use nova_audit::Reason;
 use nova_daemon::guest::GuestStream;
 use nova_engine::data::EgressTarget;
 use nova_engine::input::Direction;
+use nova_framing::MessageLimits;
 use nova_model::ssrf_guard::AddressGuard;
 use tokio::net::TcpStream;
 
@@ -56,7 +57,6 @@ use crate::net::dns::Resolver;
 use crate::net::guest::AppConnector;
 use crate::net::stream::Stream;
 use crate::net::{guest, outbound};
-use crate::protocol::framing::MessageLimits;
 use crate::tls::{TlsVersions, TrustCell};
 
 pub use self::balance::Selection;

@@ -13,6 +13,7 @@ use h2::client::{Builder, Connection, SendRequest};
 use h2::{Ping, PingPong};
 use http::uri::Scheme;
 use nova_audit::Reason;
+use nova_framing::{CountedIo, OpenedStreams, PeerRole};
 
 use super::balance::Peer;
 use super::keepalive::{Keepalive, KeepaliveAction, TICK_INTERVAL};
@@ -21,7 +22,6 @@ use crate::endpoint::quota::Lease;
 use crate::limits::memory;
 use crate::net::liveness::SendBacklog;
 use crate::net::stream::{PrefixedStream, Stream};
-use crate::protocol::framing::{CountedIo, OpenedStreams, PeerRole};
 use crate::tls::{Callee, until_distrusted};
 
 /// Maximum concurrent streams per connection. The server may advertise a lower limit.

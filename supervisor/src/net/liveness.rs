@@ -11,10 +11,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use nova_daemon::sys::{self, TcpInfo};
+use nova_framing::deadline::LazyTimer;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
-
-use crate::protocol::framing::deadline::LazyTimer;
 
 /// How long a peer may send nothing, not even an ACK. Leaves time to detect that and dial again within 10 s.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(6);

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use nova_daemon::guest::GuestStream;
 use nova_daemon::sys;
+use nova_framing::deadline::LazyTimer;
 use rustls_pki_types::CertificateDer;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
@@ -21,7 +22,6 @@ use crate::limits::addresses::Address;
 use crate::limits::circuit_breaker::DestinationPermit;
 use crate::limits::links::LinkPermit;
 use crate::limits::memory;
-use crate::protocol::framing::deadline::LazyTimer;
 use crate::tls::Callee;
 
 /// A connection over any supported transport.

@@ -2,7 +2,6 @@
 
 pub mod client_hello;
 pub mod dns;
-pub mod framing;
 pub mod headers;
 pub mod mcp;
 pub mod opening;

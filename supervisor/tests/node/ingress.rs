@@ -4,9 +4,9 @@ use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::time::{Duration, SystemTime};
 
+use nova_framing::{ExchangeTracker, MessageLimits};
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::IssuedCertificate;
-use nova_supervisor::protocol::framing::{ExchangeTracker, MessageLimits};
 use nova_testkit::{
     HTTPS_PORT, Node, NodeOptions, POD_A, RAW_PORT, assert_fields, dial, issue_cert, read_head, read_request,
     read_response, read_response_with, serve_ok, wait_until,

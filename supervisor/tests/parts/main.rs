@@ -25,7 +25,6 @@ mod tls_peers;
 mod tls_support;
 mod tokens_keys;
 mod tokens_verify;
-mod validator;
 
 /// Runs `task` in the background of a synchronous test, until the returned runtime is dropped.
 fn spawn_on_new_runtime(task: impl Future<Output: Send> + Send + 'static) -> tokio::runtime::Runtime {

@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nova_supervisor::protocol::framing::{MessageLimits, RejectReason, Validator, ValidatorEvent, escape_target};
+use nova_framing::{MessageLimits, RejectReason, Validator, ValidatorEvent, escape_target};
 
 fuzz_target!(|data: &[u8]| {
     let Some((&chunk_size, input)) = data.split_first() else { return };

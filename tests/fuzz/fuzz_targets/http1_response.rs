@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nova_supervisor::protocol::framing::{MessageLimits, RejectReason, RequestKind, Validator, ValidatorEvent};
+use nova_framing::{MessageLimits, RejectReason, RequestKind, Validator, ValidatorEvent};
 
 fuzz_target!(|data: &[u8]| {
     let [chunk_size, request_kind, input @ ..] = data else { return };

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use nova_supervisor::protocol::framing::{FloodReason, FrameTracker, PeerRole, StreamRejection};
+use nova_framing::{FloodReason, FrameTracker, PeerRole, StreamRejection};
 
 use crate::{HEADERS, PREFACE_LEN, frames};
 

@@ -62,7 +62,7 @@ pub mod pair;
 pub mod pki;
 #[cfg(feature = "node")]
 pub mod relay;
-#[cfg(feature = "node")]
+#[cfg(feature = "framing")]
 pub mod smuggling;
 #[cfg(feature = "node")]
 pub mod spire;

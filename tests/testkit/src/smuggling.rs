@@ -1,9 +1,9 @@
 //! HTTP/1 request smuggling attacks on message framing, with the reason for which each must be rejected.
 //!
-//! The supervisor's tests send them to the validator alone (`validator::framing`) and to a running node
+//! Tests send them to the validator alone (`validator::framing`) and to a running node
 //! (`http1::smuggling`). The default rules allow their methods and path, so only the framing can cause a rejection.
 
-use nova_supervisor::protocol::framing::RejectReason::{
+use nova_framing::RejectReason::{
     self, BadChunk, BadContentLength, BadHeaderName, BadTransferEncoding, BareCr, BareLf, ControlByte,
     DuplicateContentLength, LengthAndChunked, NonAscii, NotHttp, ObsFold, SpaceBeforeColon,
 };

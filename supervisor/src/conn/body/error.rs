@@ -3,8 +3,9 @@
 use std::error::Error;
 use std::io;
 
+use nova_framing::RejectReason;
+
 use crate::cause::{causes, describe};
-use crate::protocol::framing::RejectReason;
 
 /// An error that aborts a body. Its source carries the HTTP/2 error code, if any, with which the opposite stream is
 /// reset.

@@ -12,9 +12,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
+use nova_framing::deadline::LazyTimer;
 
 use super::BodyError;
-use crate::protocol::framing::deadline::LazyTimer;
 
 /// How long to wait for a 100 response before sending the body anyway. RFC 9110, section 10.1.1 leaves this time
 /// unspecified.

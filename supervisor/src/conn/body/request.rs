@@ -12,6 +12,7 @@ use bytes::Bytes;
 use http::HeaderMap;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
+use nova_framing::{MessageLimits, RejectReason, check_trailers, serialized_len};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
@@ -21,7 +22,6 @@ use super::{BodyError, StreamDrain, content_length};
 use crate::cause::log_cause;
 use crate::conn::limits::{BodyRules, PacedBody};
 use crate::credentials::sigv4::ChunkSigner;
-use crate::protocol::framing::{MessageLimits, RejectReason, check_trailers, serialized_len};
 use crate::protocol::headers::strip_trailers;
 
 /// How long an oversized body is read and discarded. Most clients read no response until they have sent all of it.

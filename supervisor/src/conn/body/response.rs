@@ -12,6 +12,7 @@ use http::StatusCode;
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Frame, SizeHint};
 use nova_audit::Reason;
+use nova_framing::{InsertQueue, MessageLimits, check_trailers};
 
 use super::{BodyError, RequestBodyMeter, UpstreamBody, is_out_of_memory};
 use crate::audit::SentRecord;
@@ -20,7 +21,6 @@ use crate::conn::interim::InterimResponses;
 use crate::conn::limits::{BodyRules, PacedBody};
 use crate::conn::timer::ConnectionTimer;
 use crate::credentials::{EchoError, EchoScanner, Secret};
-use crate::protocol::framing::{InsertQueue, MessageLimits, check_trailers};
 use crate::protocol::headers::strip_trailers;
 
 /// The state of a connection's current exchange, shared between the connection and its bodies.

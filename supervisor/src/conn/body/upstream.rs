@@ -8,10 +8,10 @@ use bytes::Bytes;
 use h2::RecvStream;
 use http::HeaderMap;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
+use nova_framing::OpenedStreams;
 use tokio::task::JoinHandle;
 
 use super::{BodyError, content_length};
-use crate::protocol::framing::OpenedStreams;
 
 /// How long a request body may keep uploading after the response has ended. Otherwise a server that never reads it
 /// would hold it open forever.

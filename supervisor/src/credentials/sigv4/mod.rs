@@ -17,6 +17,7 @@ use http::header::GetAll;
 use http::request::Parts;
 use http::uri::Authority;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
+use nova_framing::unescape_target;
 use percent_encoding::{AsciiSet, percent_decode_str, percent_encode};
 use zeroize::Zeroizing;
 
@@ -24,7 +25,6 @@ pub(crate) use self::chunks::ChunkSigner;
 use super::encode;
 use super::error::InjectionError;
 use super::value::AwsKeys;
-use crate::protocol::framing::unescape_target;
 
 const DATE: HeaderName = HeaderName::from_static("x-amz-date");
 const TOKEN: HeaderName = HeaderName::from_static("x-amz-security-token");

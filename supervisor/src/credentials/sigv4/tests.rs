@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use http::Request;
+use nova_framing::escape_target;
 use proptest::prelude::*;
 
 use super::*;
 use crate::credentials::Credential;
-use crate::protocol::framing::escape_target;
 
 const KEYS: &str =
     r#"{"access_key_id": "AKIDEXAMPLE", "secret_access_key": "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY"SESSION}"#;

@@ -7,11 +7,11 @@ use h2::client::{Builder, SendRequest};
 use h2::{RecvStream, SendStream};
 use http::{HeaderMap, Request, StatusCode, Version};
 use nova_audit::Reason;
+use nova_framing::MessageLimits;
 use nova_proto::health;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::check_failed;
-use crate::protocol::framing::MessageLimits;
 
 const PATH: &str = "/grpc.health.v1.Health/Check";
 /// Flow-control window. The response is only a few bytes.

@@ -13,6 +13,8 @@ use http::{Request, Response};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use nova_audit::Reason;
+use nova_framing::io::ValidatedIo;
+use nova_framing::{MessageLimits, OpenedStreams, RejectReason, ValidatorHandle};
 use tracing::Instrument;
 
 use super::balance::Peer;
@@ -29,8 +31,6 @@ use crate::limits::dial_queue::Ticket;
 use crate::limits::memory;
 use crate::net::liveness::SendBacklog;
 use crate::net::stream::{PrefixedStream, Stream};
-use crate::protocol::framing::io::ValidatedIo;
-use crate::protocol::framing::{MessageLimits, OpenedStreams, RejectReason, ValidatorHandle};
 use crate::tls::{Callee, until_distrusted};
 
 /// How long a pooled connection may take to finish its previous exchange before it is considered blocked on its peer.

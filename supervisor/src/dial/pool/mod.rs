@@ -21,6 +21,7 @@ use std::time::{Duration, Instant, SystemTime};
 use foldhash::fast::RandomState;
 use futures_util::future::poll_immediate;
 use nova_audit::Reason;
+use nova_framing::MessageLimits;
 use nova_proto::ids::PodUid;
 use tokio::sync::Semaphore;
 
@@ -43,7 +44,6 @@ use crate::limits::circuit_breaker::Destination;
 use crate::limits::dial_queue::{Holder, Ticket};
 use crate::limits::memory;
 use crate::net::stream::Stream;
-use crate::protocol::framing::MessageLimits;
 
 /// Below 5 s, the shortest keep-alive timeout that servers commonly use.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);

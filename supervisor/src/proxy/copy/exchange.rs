@@ -9,6 +9,7 @@ use http_body_util::Full;
 use hyper::body::Body;
 use hyper::ext::ReasonPhrase;
 use nova_audit::Reason;
+use nova_framing::{MessageLimits, RejectReason, check_response};
 
 use crate::audit::{AttemptRecord, Entry, Record, SentRecord, SkipAction};
 use crate::conn::body::{
@@ -24,7 +25,6 @@ use crate::dial::{
 use crate::endpoint::quota::UpstreamQuota;
 use crate::limits::dial_queue::Ticket;
 use crate::net::stream::{PrefixedStream, Stream};
-use crate::protocol::framing::{MessageLimits, RejectReason, check_response};
 use crate::protocol::headers::{is_websocket_upgrade, set_websocket, strip_response_headers};
 
 /// Maximum attempts for one request. Three replicas may fail at once, for example with their node.

@@ -15,6 +15,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use nova_audit::Reason;
+use nova_framing::lingering_close;
 use nova_model::{Mode, Port, Protocol};
 use rustls::ServerConfig;
 use rustls::server::{Acceptor, ClientHello};
@@ -28,7 +29,6 @@ use crate::audit::Record;
 use crate::cause::log_cause;
 use crate::endpoint::{Endpoint, HandshakeKind};
 use crate::net::stream::Stream;
-use crate::protocol::framing::lingering_close;
 use crate::protocol::preamble::{HELLO_LEN, Hello};
 use crate::tls::{
     ALPN_HTTP1, ALPN_HTTP1_0, ALPN_HTTP2, ALPN_NOVA, Certificates, ClientAuth, HandshakeError, PeerIdentity,

@@ -8,6 +8,8 @@ use http::StatusCode;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use nova_audit::Reason;
+use nova_framing::io::ValidatedIo;
+use nova_framing::{RejectionDiagnostic, ValidatorHandle};
 
 use super::{ProtocolViolation, ProxySide};
 use crate::audit::{AttemptRecord, SentRecord};
@@ -15,8 +17,6 @@ use crate::authz::Permit;
 use crate::conn::body::{InFlight, RequestBodyMeter};
 use crate::credentials;
 use crate::net::stream::PrefixedStream;
-use crate::protocol::framing::io::ValidatedIo;
-use crate::protocol::framing::{RejectionDiagnostic, ValidatorHandle};
 
 /// Ends a request without a response, because the client disconnected mid-request or should observe the abort directly.
 ///

@@ -14,6 +14,8 @@ use hyper::service::service_fn;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use nova_audit::Reason;
+use nova_framing::InsertQueue;
+use nova_framing::io::ValidatedIo;
 use tokio::time::Instant;
 
 use super::graceful::{GracefulShutdown, until_idle};
@@ -24,8 +26,6 @@ use crate::conn::body::{InboundBody, ResponseBody};
 use crate::conn::reply::raw_framing_error_response;
 use crate::conn::{CloseWatcher, ConnectionEvent};
 use crate::net::stream::PrefixedStream;
-use crate::protocol::framing::InsertQueue;
-use crate::protocol::framing::io::ValidatedIo;
 use crate::protocol::headers::wants_trailers;
 
 /// How long a connection is idle before hyper is dropped, which frees at least 16 KiB of buffers.

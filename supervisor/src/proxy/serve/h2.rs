@@ -18,6 +18,9 @@ use h2::server::{Builder, Connection, SendResponse};
 use h2::{Reason as ErrorCode, RecvStream};
 use http::{Request, StatusCode};
 use nova_audit::Reason;
+use nova_framing::{
+    CountedIo, FloodReason, FloodSignal, PeerRole, RejectReason, RejectedStreams, ResetBudget, StreamRejection,
+};
 use tokio::task::coop;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
@@ -29,9 +32,6 @@ use crate::conn::body::InboundBody;
 use crate::conn::{CloseWatcher, ConnectionEvent};
 use crate::limits::memory;
 use crate::net::stream::PrefixedStream;
-use crate::protocol::framing::{
-    CountedIo, FloodReason, FloodSignal, PeerRole, RejectReason, RejectedStreams, ResetBudget, StreamRejection,
-};
 use crate::sync::WakeFilter;
 
 /// Matches the default of Go's HTTP/2 server. Some clients, such as Java's, fail instead of queueing when they reach

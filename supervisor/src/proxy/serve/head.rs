@@ -5,13 +5,13 @@ use nova_audit::Reason;
 use nova_engine::input::{Input, McpMessage};
 use nova_engine::method_guard;
 use nova_engine::path::CanonicalPath;
+use nova_framing::{MessageLimits, RejectionDiagnostic, escape_target};
 
 use crate::audit::Record;
 use crate::conn::HttpLimits;
 use crate::conn::body::{BodyRules, InboundBody};
 use crate::dial::UpstreamProtocol;
-use crate::protocol::framing::{MessageLimits, RejectionDiagnostic, escape_target};
-use crate::protocol::{framing, headers};
+use crate::protocol::headers;
 
 /// Applies to an HTTP/2 request the checks that the validator applies to HTTP/1 on the wire.
 ///
@@ -26,7 +26,7 @@ pub fn check_fields(
     if !matches!(body, InboundBody::Http2(_)) {
         return Ok(());
     }
-    framing::check_request(head, limits).map_err(|rejection| {
+    nova_framing::check_request(head, limits).map_err(|rejection| {
         record.set_detail(rejection.as_str());
         record.set_fault(RejectionDiagnostic::for_fields(rejection, head, limits).text);
         Reason::Malformed

@@ -32,6 +32,7 @@ use std::sync::Arc;
 
 use http::{Method, Request, Response, Uri, request};
 use nova_audit::Reason;
+use nova_framing::{RejectionDiagnostic, unescape_target};
 use tracing::Instrument;
 
 use self::call::PendingUpgrade;
@@ -48,7 +49,6 @@ use crate::limits::dial_queue::Ticket;
 use crate::limits::flow::Flow;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::policy::active::PolicyCell;
-use crate::protocol::framing::{RejectionDiagnostic, unescape_target};
 use crate::proxy::copy::{self, ForwardRequest, SwitchedUpstream};
 
 pub use self::authority::{AuthorityCache, ParsedAuthority};

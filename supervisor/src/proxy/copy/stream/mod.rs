@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use nova_audit::Reason;
+use nova_framing::deadline::LazyTimer;
 use nova_proto::frame;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
@@ -31,7 +32,6 @@ use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::limits::flow::Flow;
 use crate::net::stream::Stream;
-use crate::protocol::framing::deadline::LazyTimer;
 
 /// Uses a quarter of the CPU per byte of Tokio's 8 KiB default, and larger buffers are no faster. With the frame
 /// header, it totals 64 KiB.

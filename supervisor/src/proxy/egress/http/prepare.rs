@@ -8,6 +8,7 @@ use nova_audit::Reason;
 use nova_engine::data::{EgressTarget, Specificity};
 use nova_engine::input::Input;
 use nova_engine::path::CanonicalPath;
+use nova_framing::{escape_target, is_socket_authority};
 use nova_model::host::{Authority, Host};
 
 use super::{Connection, HttpMode};
@@ -19,7 +20,6 @@ use crate::conn::{canonical_path, literal_path};
 use crate::credentials::BodyAction;
 use crate::dial::UpstreamProtocol;
 use crate::endpoint::services::Route;
-use crate::protocol::framing::{escape_target, is_socket_authority};
 use crate::protocol::headers;
 use crate::proxy::accept::EgressSocket;
 use crate::proxy::copy::ForwardRequest;

@@ -14,6 +14,7 @@ use http::{HeaderValue, Request};
 use nova_audit::Reason;
 use nova_daemon::clock::Deadline;
 use nova_engine::input::Direction;
+use nova_framing::MessageLimits;
 use nova_model::Port;
 
 use super::client::PendingClient;
@@ -32,7 +33,6 @@ use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::limits::dial_queue::Ticket;
 use crate::limits::flow::Flow;
 use crate::net::stream::Stream;
-use crate::protocol::framing::MessageLimits;
 use crate::protocol::preamble::{Hello, Reply};
 use crate::proxy::copy::ForwardRequest;
 use crate::proxy::serve::{self, AuthorityCache, CallState, PrepareError, PreparedRequest, ProxySide, Unprepared};

@@ -1,0 +1,208 @@
+//! An I/O wrapper that tracks HTTP/2 frames for flood protection.
+
+use std::any::Any;
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+use std::time::Instant;
+
+use bytes::Bytes;
+use nova_daemon::authority_rewrite::AuthorityRewriter;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::closing::LingeringClose;
+use crate::frames::{FloodReason, FrameTracker, PeerActivity, PeerRole, ResetBudget, StreamRejection};
+
+/// An HTTP/2 transport that counts frames and stops reading once it detects a flood.
+///
+/// A flooding client gets a GOAWAY and is disconnected. A connection to a flooding server fails.
+pub struct CountedIo<S> {
+    inner: S,
+    peer: PeerRole,
+    frames: Rc<RefCell<FrameTracker>>,
+    flood_signal: FloodSignal,
+    closing: Option<LingeringClose>,
+    socket_names: Option<Box<AuthorityRewriter>>,
+    #[allow(dead_code, reason = "dropped after the stream")]
+    guard: Option<Box<dyn Any>>,
+}
+
+/// A handle for observing flood detection on a connection. Check it after each poll of that connection.
+#[derive(Clone, Default)]
+pub struct FloodSignal(Rc<Cell<Option<FloodReason>>>);
+
+impl FloodSignal {
+    /// Returns the exhausted budget, if any.
+    pub fn get(&self) -> Option<FloodReason> {
+        self.0.get()
+    }
+}
+
+/// Reports client streams that h2 rejected before they became requests.
+pub struct RejectedStreams {
+    frames: Rc<RefCell<FrameTracker>>,
+}
+
+impl RejectedStreams {
+    /// Records that `stream` was delivered as a request.
+    pub fn mark_delivered(&self, stream: u32) {
+        self.frames.borrow_mut().mark_delivered(stream);
+    }
+
+    /// Returns the next rejection that has already been sent to the client.
+    pub fn try_next(&self) -> Option<StreamRejection> {
+        self.frames.borrow_mut().pop_rejection()
+    }
+
+    /// Returns a stream that was neither delivered nor rejected. Call this after the connection has closed.
+    pub fn next_dropped(&self) -> Option<u32> {
+        self.frames.borrow_mut().pop_dropped()
+    }
+}
+
+/// Tracks the streams opened to a server.
+#[derive(Clone)]
+pub struct OpenedStreams(Rc<RefCell<FrameTracker>>);
+
+impl OpenedStreams {
+    /// Returns the ID of the last stream whose HEADERS were sent, or 0. If it is unchanged, no new request has been
+    /// sent.
+    pub fn last_id(&self) -> u32 {
+        self.0.borrow().highest_stream_id()
+    }
+
+    /// Returns the number of RST_STREAM frames sent to the server.
+    pub fn resets_sent(&self) -> u32 {
+        self.0.borrow().resets_sent()
+    }
+
+    /// Returns the server's activity since the previous call.
+    pub fn take_activity(&self) -> PeerActivity {
+        self.0.borrow_mut().take_activity()
+    }
+
+    /// Returns whether the server has ended `stream`.
+    pub fn has_ended(&self, stream: u32) -> bool {
+        self.0.borrow().has_ended(stream)
+    }
+
+    /// Discards the end-of-stream state of `stream`.
+    pub fn forget(&self, stream: u32) {
+        self.0.borrow_mut().forget(stream);
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
+    pub fn new(inner: S, peer: PeerRole) -> Self {
+        let frames = Rc::new(RefCell::new(FrameTracker::new(peer, Instant::now())));
+        Self {
+            inner,
+            peer,
+            frames,
+            flood_signal: FloodSignal::default(),
+            closing: None,
+            socket_names: None,
+            guard: None,
+        }
+    }
+
+    /// Rewrites authorities that contain a socket path, which clients on a Unix socket may send instead of a host.
+    #[must_use]
+    pub fn with_socket_name_rewriting(self) -> Self {
+        Self { socket_names: Some(Box::default()), ..self }
+    }
+
+    #[must_use]
+    pub fn with_reset_budget(self, budget: ResetBudget) -> Self {
+        self.frames.borrow_mut().set_reset_budget(budget);
+        self
+    }
+
+    /// Ties the lifetime of `guard` to this transport, which h2 owns in a separate task.
+    #[must_use]
+    pub fn with_guard(self, guard: impl Any) -> Self {
+        Self { guard: Some(Box::new(guard)), ..self }
+    }
+
+    pub fn rejected_streams(&self) -> RejectedStreams {
+        RejectedStreams { frames: Rc::clone(&self.frames) }
+    }
+
+    pub fn opened_streams(&self) -> OpenedStreams {
+        OpenedStreams(Rc::clone(&self.frames))
+    }
+
+    pub fn flood_signal(&self) -> FloodSignal {
+        self.flood_signal.clone()
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for CountedIo<S> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        if let Some(flood) = this.flood_signal.get() {
+            return match this.peer {
+                PeerRole::Client => Poll::Pending,
+                PeerRole::Server => Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, flood.as_str()))),
+            };
+        }
+
+        let before = buf.filled().len();
+        ready!(Pin::new(&mut this.inner).poll_read(cx, buf))?;
+
+        if let Some(names) = &mut this.socket_names {
+            names.rewrite(&mut buf.filled_mut()[before..]);
+        }
+        if let Err(flood) = this.frames.borrow_mut().on_received(&buf.filled()[before..], Instant::now()) {
+            this.flood_signal.0.set(Some(flood));
+        }
+
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for CountedIo<S> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        let written = ready!(Pin::new(&mut this.inner).poll_write(cx, buf))?;
+        this.frames.borrow_mut().on_sent(&buf[..written]);
+        Poll::Ready(Ok(written))
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        let written = ready!(Pin::new(&mut this.inner).poll_write_vectored(cx, bufs))?;
+        let mut remaining = written;
+        for buf in bufs {
+            let part = &buf[..remaining.min(buf.len())];
+            this.frames.borrow_mut().on_sent(part);
+            remaining -= part.len();
+        }
+
+        Poll::Ready(Ok(written))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.inner.is_write_vectored()
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().inner).poll_flush(cx)
+    }
+
+    /// Uses a lingering close for clients, which may still be sending, so that a reset cannot overtake the GOAWAY.
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        let closing = this.closing.get_or_insert_with(|| match this.peer {
+            PeerRole::Client => LingeringClose::with_response(Bytes::new()),
+            PeerRole::Server => LingeringClose::shutdown_only(),
+        });
+        closing.poll(&mut this.inner, cx)
+    }
+}
