@@ -9,7 +9,6 @@ pub mod app;
 pub mod audit;
 pub mod authz;
 mod cause;
-pub mod config;
 pub mod conn;
 pub mod control;
 pub mod credentials;

@@ -8,13 +8,12 @@ use nova_daemon::component::Component;
 use nova_daemon::metrics::MetricsSnapshot;
 use nova_daemon::metrics_server::MetricsServer;
 use nova_proto::admin::{Problem, ProblemCode};
+use nova_supervisor_config::{Config, IdentityConfig, Mode};
 
 use super::monitors::{AppSocketMonitor, AuditModeMonitor, PodCaExpiryMonitor, SvidMonitor, TcpMigrationCheck};
 use super::worker::SharedState;
 use crate::audit::AuditSink;
-use crate::config::{Config, Mode};
 use crate::endpoint::table::EndpointTable;
-use crate::identity::IdentityConfig;
 use crate::net::addressing::Addressing;
 use crate::proxy::accept::Workers;
 use crate::tls::web_roots_warning;

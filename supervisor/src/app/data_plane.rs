@@ -11,6 +11,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use nova_daemon::guest::{HybridListener, UnknownGuests, VsockListener};
 use nova_model::{Backend, Port};
+use nova_supervisor_config::{Config, CredentialConfig};
 use socket2::Socket;
 use tokio::sync::watch;
 
@@ -19,7 +20,6 @@ use super::task::ScopedTask;
 use super::worker::SharedState;
 use super::{credential_failover, egress_sockets};
 use crate::audit::AuditSink;
-use crate::config::{Config, CredentialConfig};
 use crate::control::DataPlane;
 use crate::credentials::Credentials;
 use crate::dial;

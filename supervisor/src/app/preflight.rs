@@ -9,14 +9,14 @@ use nova_daemon::audit::check_file_type;
 use nova_daemon::{files, privileges, sandbox};
 use nova_model::{Backend, Endpoint, Placement, PortTarget, Table, WorkloadRef};
 use nova_proto::spec::Runtime;
+use nova_supervisor_config::{BundleSource, Config, EndpointSource, IdentityConfig, KeySource, Mode, RouteConfig};
 
 use super::inputs::Inputs;
 pub use super::inputs::{SectionError, error_chain};
-use crate::config::{BundleSource, Config, EndpointSource, KeySource, Mode, RouteConfig};
 use crate::control::delivery;
 use crate::control::file::FileSource;
 use crate::control::update::{EndpointResult, Update};
-use crate::identity::{DevCa, IdentityConfig, IdentityRequest, SvidState};
+use crate::identity::{DevCa, IdentityRequest, SvidState};
 use crate::net::addressing::Addressing;
 use crate::net::apps::AppSockets;
 use crate::net::routes::{ensure_forwarding_disabled, ensure_isolated_namespace};

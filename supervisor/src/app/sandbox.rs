@@ -3,12 +3,10 @@
 use std::path::PathBuf;
 
 use nova_daemon::sandbox::Sandbox;
-
-use crate::config::{
-    BundleSource, Config, CredentialConfig, EndpointSource, KeySource, ServiceTransport, ServiceUrl, VaultConfig,
-    VaultLogin,
+use nova_supervisor_config::{
+    BundleSource, Config, CredentialConfig, EndpointSource, IdentityConfig, KeySource, ServiceTransport, ServiceUrl,
+    VaultConfig, VaultLogin,
 };
-use crate::identity::IdentityConfig;
 
 /// Lists everything that the supervisor opens after startup.
 pub(super) fn from_config(config: &Config) -> Sandbox {

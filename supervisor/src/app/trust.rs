@@ -12,9 +12,9 @@ use nova_engine::data::ExternalPeers;
 use nova_engine::engine::{CaCertificates, Policy};
 use nova_engine::input::LOCAL_CA;
 use nova_proto::admin::{Problem, ProblemCode};
+use nova_supervisor_config::{FederatedConfig, TrustConfig};
 use rustls_pki_types::CertificateDer;
 
-use crate::config::{FederatedConfig, TrustConfig};
 use crate::identity::{CrlSet, FederatedBundle, IdentityError, IdentitySource, RootSet, crl_files};
 use crate::sync::lock;
 use crate::tls::TrustCell;
@@ -206,7 +206,7 @@ mod tests {
     #[test]
     fn drops_domains_with_conflicting_names() {
         let domain_entry = |domain: &str| {
-            (domain.to_owned(), FederatedBundle { name: FederatedBundle::default_name(domain), roots: Arc::default() })
+            (domain.to_owned(), FederatedBundle { name: FederatedConfig::default_name(domain), roots: Arc::default() })
         };
         let from_source =
             BTreeMap::from(["a.test", "b.test", "b-test", "c.test", "partner", "spiffe"].map(domain_entry));

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use nova_daemon::unix::UnixStream;
 use nova_model::ssrf_guard::AddressGuard;
+use nova_supervisor_config::{Config, ResolverConfig};
 use tokio::net::TcpStream;
 
 use super::AppError;
 use super::inputs::Inputs;
 use crate::audit::AuditSink;
 use crate::authz::Decider;
-use crate::config::{Config, ResolverConfig};
 use crate::conn::ConnectionRegistry;
 use crate::dial::{Dialer, EgressConfig};
 use crate::endpoint::port::OpenPort;

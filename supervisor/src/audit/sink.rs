@@ -14,13 +14,13 @@ use nova_daemon::metrics::MetricsSnapshot;
 use nova_proto::admin::Problem;
 use nova_proto::ids::PodUid;
 use nova_proto::ids::WorkloadKey;
+use nova_supervisor_config::{AuditConfig, NodeConfig};
 use serde::Serialize;
 
 use super::budget::AuditBudgets;
 use super::counts::TrafficCounters;
 use super::event::{AuditEvent, RecordKind, write_json_line};
 use super::flood::{self, FloodControl, Suppressed};
-use crate::config::{AuditConfig, NodeConfig};
 use crate::endpoint::EndpointSpec;
 use crate::sync::lock;
 

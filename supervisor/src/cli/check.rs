@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use nova_daemon::privileges::{self, CapabilitySet};
 use nova_daemon::terminal::{self, CliError};
 use nova_supervisor::app::preflight;
-use nova_supervisor::config::{Config, EndpointSource};
+use nova_supervisor_config::{Config, EndpointSource};
 
 /// Maximum size of a placements file, enough for 20,000 endpoints.
 const MAX_PLACEMENTS_BYTES: u64 = 64 * 1024 * 1024;

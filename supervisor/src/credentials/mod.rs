@@ -33,8 +33,8 @@ use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::FileVersions;
 use nova_model::Workload;
 use nova_proto::admin::{Problem, ProblemCode};
+use nova_supervisor_config::CredentialConfig;
 
-use crate::config::CredentialConfig;
 use crate::endpoint::EndpointSpec;
 use crate::endpoint::table::EndpointTable;
 use crate::identity::IdentitySource;

@@ -38,13 +38,13 @@ use nova_engine::data::EgressTarget;
 use nova_engine::input::Direction;
 use nova_framing::MessageLimits;
 use nova_model::ssrf_guard::AddressGuard;
+use nova_supervisor_config::FakeIpPolicy;
 use tokio::net::TcpStream;
 
 use self::http1_fallback::Http1FallbackCache;
 use crate::audit::Record;
 use crate::authz::Permit;
 use crate::cause::log_cause;
-use crate::config::FakeIpPolicy;
 use crate::endpoint::services::Alias;
 use crate::endpoint::table::EndpointTable;
 use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage, HandshakeKind};

@@ -10,13 +10,13 @@ use nova_model::State;
 use nova_model::host::{Host, HostKind};
 use nova_model::ssrf_guard::{DestinationKind, ForbiddenReason};
 use nova_proto::ids::{SpiffeId, WorkloadKey};
+use nova_supervisor_config::FakeIpPolicy;
 
 use super::failure::NO_READY_REPLICA;
 use super::happy_eyeballs::{interleave_families, shuffle};
 use super::refresh::refresh;
 use super::{Dialer, UpstreamDialError, destination};
 use crate::authz::Permit;
-use crate::config::FakeIpPolicy;
 use crate::endpoint::{Endpoint, EndpointStage};
 use crate::limits::addresses::{Address, AddressSet};
 use crate::limits::dns_cache::ResolvedName;

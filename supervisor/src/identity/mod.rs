@@ -40,9 +40,7 @@ pub use self::error::{IdentifyError, IdentityError, OwnTokenError};
 pub use self::leaf::{CertificateNames, LeafError, common_name, not_after};
 pub use self::peer::{CertUsage, HostRoots, PeerIdentity, identify, reidentify, verify_host};
 pub use self::pod_ca::{CaExpiry, PodCa, PodCaCell, PodCaIssuer, PodLeaf, TrustSnapshot};
-pub use self::source::{
-    DevSource, FilesSource, IdentityConfig, SelectorTemplate, SpireConfig, SpireSource, SpireTiming, parse_trust_domain,
-};
+pub use self::source::{DevSource, FilesSource, SpireSource, SpireTiming, open_source};
 pub use self::subscription::{IdentityRequest, IdentitySource, Subscription, SvidState, TokenKeys};
 pub use self::svid::Svid;
 pub use self::trust::{FederatedBundle, RootSet, TrustBundles, TrustDomain};

@@ -169,13 +169,6 @@ pub struct FederatedBundle {
     pub roots: Arc<RootSet>,
 }
 
-impl FederatedBundle {
-    /// Returns the name that rules use for a trust domain without a configured one.
-    pub(crate) fn default_name(trust_domain: &str) -> String {
-        trust_domain.replace(['.', '_'], "-")
-    }
-}
-
 impl TrustBundles {
     /// Creates bundles that trust only the local domain.
     pub fn new(trust_domain: TrustDomain, local_roots: Arc<RootSet>) -> Self {

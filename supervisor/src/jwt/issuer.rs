@@ -9,13 +9,13 @@ use jsonwebtoken::{Algorithm, Validation, decode};
 use nova_engine::input::Token;
 use nova_model::ssrf_guard::AddressGuard;
 use nova_proto::ids::SpiffeId;
+use nova_supervisor_config::TokenConfig;
 use serde_json::Value;
 use tokio::sync::Notify;
 
 use super::keys::{JwksError, KeySet};
 use super::source::{JwksSource, read_jwks};
 use super::{TokenError, UnverifiedToken};
-use crate::config::TokenConfig;
 use crate::identity::TokenKeys;
 
 /// Maximum values taken from one claim. Further values are ignored.

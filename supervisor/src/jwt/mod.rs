@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use nova_model::ssrf_guard::AddressGuard;
 use nova_proto::ids::SpiffeId;
+use nova_supervisor_config::TokenConfig;
 
 pub use error::TokenError;
 pub use issuer::{TokenIssuer, VerifiedToken};
@@ -25,7 +26,6 @@ pub use keys::{JwksError, KeySet};
 pub use refresh::RefreshTiming;
 pub use unverified::{MAX_TOKEN_LEN, UnverifiedToken};
 
-use crate::config::TokenConfig;
 use crate::identity::TokenKeys;
 
 /// The set of trusted token issuers.

@@ -4,8 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use ipnet::Ipv4Net;
 use nova_model::LoopbackMap;
-
-use crate::config::RouteConfig;
+use nova_supervisor_config::RouteConfig;
 
 /// Lists the host's IPv6 addresses. The fourth column is the scope.
 const IPV6_ADDRESSES_PATH: &str = "/proc/net/if_inet6";

@@ -14,10 +14,10 @@ use nova_daemon::unix::UnixStream;
 use nova_proto::broker::{BrokerError, BrokerOperation, BrokerRequest};
 use nova_proto::ids::PodUid;
 use nova_proto::uds::{SocketFile, UdsRejectReason, socket_path};
+use nova_supervisor_config::SocketConfig;
 
 use super::backlog::BacklogQueues;
 use crate::cause::log_cause;
-use crate::config::SocketConfig;
 
 /// Connector for apps' Unix sockets, with per-outcome dial counters.
 #[derive(Debug, Default)]

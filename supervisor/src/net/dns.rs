@@ -11,6 +11,7 @@ use hickory_resolver::config::{ConnectionConfig, NameServerConfig, ResolverConfi
 use hickory_resolver::lookup::Lookup;
 use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
+use nova_supervisor_config::{DnsSource, ResolverConfig};
 use tokio::sync::watch;
 
 use super::dns_health::DnsHealth;
@@ -18,7 +19,6 @@ use super::dns_sockets::ServerSockets;
 use super::hosts::StaticHosts;
 use super::name_servers::NameServers;
 use crate::cause::log_cause;
-use crate::config::{DnsSource, ResolverConfig};
 
 /// How long to wait for the second address family once the first has resolved.
 ///

@@ -9,8 +9,7 @@ use arc_swap::ArcSwap;
 use nova_daemon::component::{Component, ReloadError};
 use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::{self, FileVersions, ReadError};
-
-use crate::config::ResolverConfig;
+use nova_supervisor_config::ResolverConfig;
 
 /// Large enough for the block lists that some users keep in `/etc/hosts`.
 const MAX_FILE_BYTES: u64 = 16 << 20;

@@ -16,6 +16,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use nova_model::ssrf_guard::AddressGuard;
+use nova_supervisor_config::{ServiceTransport, ServiceUrl};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use rustls::sign::SingleCertAndKey;
@@ -25,7 +26,6 @@ use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
-use crate::config::{ServiceTransport, ServiceUrl};
 use crate::identity::{RootSet, read_client_certificate};
 use crate::net::direct;
 use crate::tls::{ALPN_HTTP1, ExternalRoots, TlsVersions, client_config_for_external};

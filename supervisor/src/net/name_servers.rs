@@ -8,9 +8,8 @@ use nova_daemon::component::{Component, ReloadError};
 use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::{self, FileVersions, ReadError};
 use nova_daemon::resolv_conf;
+use nova_supervisor_config::ResolverConfig;
 use tokio::sync::watch;
-
-use crate::config::ResolverConfig;
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 

@@ -10,10 +10,10 @@ use nova_daemon::component::{Component, ReloadError};
 use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::{FileVersions, versions};
 use nova_proto::admin::Problem;
+use nova_supervisor_config::CertificateConfig;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
-use crate::config::CertificateConfig;
 use crate::identity::{IdentityError, ServerCertificate};
 
 /// A server certificate that is resolved on every handshake and reloaded when its files change.

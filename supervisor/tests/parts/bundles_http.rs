@@ -5,8 +5,8 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-use nova_supervisor::config::{BundleSource, HttpSource, ServiceTransport, ServiceUrl};
 use nova_supervisor::policy::bundles::{BundleFeed, FeedOutcome, FetchTiming};
+use nova_supervisor_config::{BundleSource, HttpSource, ServiceTransport, ServiceUrl};
 use nova_testkit::bundles::{
     ALSO_B, BundleFixture, HOUR, KEY_ID, NODE, ONLY_A, Signer, X_READS_A, X_READS_B, fast_timing, signed_bundle,
 };

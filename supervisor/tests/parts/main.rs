@@ -6,7 +6,6 @@ mod accept;
 mod bundles_feed;
 mod bundles_http;
 mod bundles_https;
-mod config_diagnostics;
 mod control_faults;
 mod control_file;
 mod control_random;

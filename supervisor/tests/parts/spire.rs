@@ -5,9 +5,10 @@ use std::time::{Duration, SystemTime};
 
 use nova_proto::ids::SpiffeId;
 use nova_supervisor::identity::{
-    DevCa, IdentitySource, IssuedCertificate, SelectorTemplate, SpireConfig, SpireSource, SpireTiming, Subscription,
-    Svid, SvidState, TokenKeys, TrustBundles,
+    DevCa, IdentitySource, IssuedCertificate, SpireSource, SpireTiming, Subscription, Svid, SvidState, TokenKeys,
+    TrustBundles,
 };
+use nova_supervisor_config::{SelectorTemplate, SpireConfig};
 use nova_testkit::fake_spire::{FakeSpireAgent, SvidResponse, ca_der, svid_message};
 use nova_testkit::pki::Ca;
 use nova_testkit::{TIMEOUT, issue_cert, wait_until};

@@ -8,7 +8,7 @@ use std::process::{Command, Output, Stdio};
 use nova_audit::Reason;
 use nova_profile::SyscallReason;
 use nova_proto::phase::PhaseReason;
-use nova_supervisor::config::Config;
+use nova_supervisor_config::Config;
 use nova_testkit::programs::stdout_stderr;
 use pulldown_cmark::{CodeBlockKind, Event, Options, Parser, Tag, TagEnd};
 use strum::VariantNames;

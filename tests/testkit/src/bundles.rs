@@ -10,9 +10,9 @@ use nova_engine::engine::Evaluator;
 use nova_engine::input::Input;
 use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
 use nova_policy::publish::{self, PublishOptions};
-use nova_supervisor::config::{BundleSource, PolicyConfig};
 use nova_supervisor::policy::active::PolicyCell;
 use nova_supervisor::policy::bundles::{BundleFeed, FetchTiming, StoreError};
+use nova_supervisor_config::{BundleSource, PolicyConfig};
 
 pub const NODE: &str = "node-1";
 pub const KEY_ID: &str = "release";

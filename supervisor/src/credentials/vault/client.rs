@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, StatusCode};
+use nova_supervisor_config::VaultConfig;
 use serde::Deserialize;
 
-use crate::config::VaultConfig;
 use crate::credentials::value::{CredentialValue, InvalidCredentialError, StoredSecret};
 use crate::net::http_client::{FetchError, FetchLimits, FetchResponse, RemoteService};
 

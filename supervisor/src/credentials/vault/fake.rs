@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
+use nova_supervisor_config::{ServiceTransport, ServiceUrl, VaultConfig, VaultLogin};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
-
-use crate::config::{ServiceTransport, ServiceUrl, VaultConfig, VaultLogin};
 
 /// Maps a path to a status and body, or to `None` to never respond.
 pub(super) type Handler = fn(&str) -> Option<(u16, &'static str)>;

@@ -29,10 +29,10 @@ use nova_daemon::secrets;
 use nova_model::Workload;
 use nova_proto::admin::{Problem, ProblemCode};
 use nova_proto::ids::{TenantId, WorkloadId};
+use nova_supervisor_config::{VaultConfig, VaultLogin};
 use tokio::sync::Notify;
 
 use super::{Credential, CredentialSource, UnavailableReason};
-use crate::config::{VaultConfig, VaultLogin};
 use crate::endpoint::table::EndpointTable;
 use crate::identity::IdentitySource;
 

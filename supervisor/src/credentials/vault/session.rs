@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::{HeaderValue, Method, StatusCode};
 use nova_daemon::error_chain;
+use nova_supervisor_config::VaultLogin;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::client::{ErrorResponse, VaultClient, VaultError};
-use crate::config::VaultLogin;
 use crate::credentials::encode::secret_header;
 use crate::credentials::value::wiped;
 use crate::identity::{IdentitySource, read_secret};

@@ -26,12 +26,12 @@ use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch;
 use nova_engine::data::EgressTarget;
 use nova_model::host::{Host, HostKind};
+use nova_supervisor_config::{EgressConfig, ProxyBypass, ProxyConfig, ProxyUrl};
 use rustls::ClientConfig;
 
 use super::resolve::{CheckedAddrs, MAX_DIAL_ADDRESSES, SourceAddrs};
 use super::service::any_address;
 use super::{Dialer, UpstreamDialError};
-use crate::config::{EgressConfig, ProxyBypass, ProxyConfig, ProxyUrl};
 use crate::endpoint::Endpoint;
 use crate::identity::{IdentityError, RootSet};
 use crate::net::addressing::Addressing;

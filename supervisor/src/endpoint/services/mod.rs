@@ -14,13 +14,13 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, Guard};
 use nova_model::host::{Host, HostKind};
+use nova_supervisor_config::HostService;
 use tokio::sync::Notify;
 
 use self::pods::Pods;
 pub use self::pods::{Pod, PodKind};
 pub use self::service::{Alias, Backend, PodAddress, Route, Service, ServicePort};
 use super::shards::ShardedMap;
-use crate::config::HostService;
 
 /// Maximum Services of each other tenant that are considered for one pod address. Any tenant can list any address, so
 /// a shared limit would let it hide the pod of another.

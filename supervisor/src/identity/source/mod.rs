@@ -1,150 +1,31 @@
 //! SVID sources, selected by `[identity] source`.
 //!
-//! Each source has a submodule and an [`IdentityConfig`] variant that covers its configuration keys, trust domain and
-//! startup. No other code depends on the set of sources.
+//! Each source has a submodule and a variant of [`IdentityConfig`].
 
 mod dev;
 mod files;
 mod spire;
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
-use nova_daemon::config::value::{InvalidValueError, ParseResult, text};
-use nova_daemon::config::{Section, value};
-use toml::de::DeValue;
+use nova_supervisor_config::IdentityConfig;
 
 pub use self::dev::DevSource;
 pub use self::files::FilesSource;
-pub use self::spire::{SelectorTemplate, SpireConfig, SpireSource, SpireTiming};
-use super::{DEV_TRUST_DOMAIN, DevCa, IdentityError, IdentitySource, TrustDomain};
+pub use self::spire::{SpireSource, SpireTiming};
+use super::{DevCa, IdentityError, IdentitySource, TrustDomain};
 
-/// The `[identity]` section of the configuration.
-#[derive(Debug, Clone)]
-pub enum IdentityConfig {
-    /// The embedded CA. Allowed only in dev mode.
-    Dev {
-        /// An inherited file descriptor with the CA's certificate and key in PEM. If `None`, a CA is generated in
-        /// memory.
-        ca_fd: Option<i32>,
-        /// Path to write the CA certificate to, for clients.
-        bundle_out: Option<PathBuf>,
-    },
-    /// Certificates on disk.
-    Files {
-        /// Directory containing `<tenant>/<workload>.crt` or `<workload>.<tenant>.crt`, the matching `.key`, and `bundle.pem`.
-        dir: PathBuf,
-        trust_domain: String,
-    },
-    /// The SPIRE agent.
-    Spire(SpireConfig),
-}
-
-/// The configuration keys accepted by each source.
-const SOURCE_KEYS: [(&str, &[&str]); 3] = [
-    ("dev", &["ca_fd", "bundle_out"]),
-    ("files", &["dir", "trust_domain"]),
-    ("spire", &["socket", "agent_uid", "selectors", "supervisor_id", "trust_domain"]),
-];
-
-impl IdentityConfig {
-    /// Parses the section, adding a diagnostic to it for each problem. `is_dev` is whether the node is in dev mode.
-    pub fn read(section: &mut Section<'_>, is_dev: bool) -> Option<Self> {
-        let sources = value::one_of(&["dev", "files", "spire"]);
-        let remedy = "use \"spire\" or \"files\", or \"dev\" in a lab";
-        let Some(source) = section.required("source", sources, remedy) else {
-            for (_, keys) in SOURCE_KEYS {
-                section.ignore(keys);
-            }
-
-            return None;
-        };
-
-        let (selected, others): (Vec<_>, Vec<_>) = SOURCE_KEYS.iter().partition(|(name, _)| *name == source);
-        let selected_keys: Vec<&str> = selected.iter().flat_map(|(_, keys)| *keys).copied().collect();
-        for (name, keys) in others {
-            let keys: Vec<&str> = keys.iter().filter(|key| !selected_keys.contains(key)).copied().collect();
-            section.reject_without(&keys, &format!("source = \"{name}\""));
+/// Starts the configured source, failing if its input is unusable. `is_dev` is whether the node is in dev mode.
+pub fn open_source(
+    config: &IdentityConfig,
+    is_dev: bool,
+    dev_ca: impl FnOnce() -> Result<DevCa, IdentityError>,
+) -> Result<Arc<dyn IdentitySource>, IdentityError> {
+    Ok(match config {
+        IdentityConfig::Dev { .. } => Arc::new(DevSource::new(is_dev, dev_ca()?)?),
+        IdentityConfig::Files { dir, trust_domain } => {
+            Arc::new(FilesSource::open(dir, TrustDomain::new(trust_domain)?)?)
         }
-
-        match source {
-            "dev" => {
-                if !is_dev {
-                    section.reject(
-                        "source",
-                        "the dev identity source issues its own certificates and is not allowed in production",
-                        "set mode = \"dev\" in [node] for a lab, or source = \"spire\" or \"files\"",
-                    );
-                }
-
-                // 0 to 2 are the standard streams.
-                let ca_fd = section.optional("ca_fd", value::id(3..=65_535)).and_then(|fd| i32::try_from(fd).ok());
-                Some(Self::Dev { ca_fd, bundle_out: section.optional_file("bundle_out") })
-            }
-            "files" => {
-                let dir = section.file("dir", "set it to the directory that contains the certificates");
-                dir.zip(read_trust_domain(section)).map(|(dir, trust_domain)| Self::Files { dir, trust_domain })
-            }
-            _ => SpireConfig::read(section).map(Self::Spire),
-        }
-    }
-
-    /// Returns the node's own trust domain.
-    pub fn trust_domain(&self) -> &str {
-        match self {
-            Self::Dev { .. } => DEV_TRUST_DOMAIN,
-            Self::Files { trust_domain, .. } | Self::Spire(SpireConfig { trust_domain, .. }) => trust_domain,
-        }
-    }
-
-    /// Returns the value of `[identity] source`.
-    pub fn name(&self) -> &'static str {
-        match self {
-            Self::Dev { .. } => "dev",
-            Self::Files { .. } => "files",
-            Self::Spire(_) => "spire",
-        }
-    }
-
-    /// Returns whether the source also supplies federated trust bundles.
-    pub(crate) fn provides_federated_bundles(&self) -> bool {
-        matches!(self, Self::Spire(_))
-    }
-
-    /// Starts the source, failing if its input is unusable. `is_dev` is whether the node is in dev mode.
-    pub fn open(
-        &self,
-        is_dev: bool,
-        dev_ca: impl FnOnce() -> Result<DevCa, IdentityError>,
-    ) -> Result<Arc<dyn IdentitySource>, IdentityError> {
-        Ok(match self {
-            Self::Dev { .. } => Arc::new(DevSource::new(is_dev, dev_ca()?)?),
-            Self::Files { dir, trust_domain } => Arc::new(FilesSource::open(dir, TrustDomain::new(trust_domain)?)?),
-            Self::Spire(config) => Arc::new(SpireSource::new(config.clone(), SpireTiming::default())?),
-        })
-    }
-}
-
-fn read_trust_domain(section: &mut Section<'_>) -> Option<String> {
-    section.required("trust_domain", parse_trust_domain, "set it to the trust domain of the SVIDs, without spiffe://")
-}
-
-/// Parses a trust domain from the configuration.
-///
-/// # Errors
-/// Fails for an invalid name and for the dev source's domain, in which anyone can issue certificates.
-pub fn parse_trust_domain(value: &DeValue<'_>) -> ParseResult<String> {
-    let text = text(value)?;
-    if text == DEV_TRUST_DOMAIN {
-        let remedy = "use the trust domain of your own CA, or set source = \"dev\" in a lab";
-        return Err(InvalidValueError::new(format!("{text:?} is reserved for the dev identity source"), remedy));
-    }
-
-    let is_allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || matches!(b, b'.' | b'-' | b'_');
-    if (1..=255).contains(&text.len()) && text.bytes().all(is_allowed) {
-        return Ok(text.to_owned());
-    }
-
-    let remedy = "use 1 to 255 characters from a-z, 0-9, '.', '-' and '_'";
-    Err(InvalidValueError::new(format!("{text:?} is not a trust domain"), remedy))
+        IdentityConfig::Spire(config) => Arc::new(SpireSource::new(config.clone(), SpireTiming::default())?),
+    })
 }

@@ -15,7 +15,7 @@ use nova_daemon::admin::{CallError, call};
 use nova_proto::admin::supervisor::{EndpointView, Prerequisite, Request};
 use nova_proto::admin::{ErrorCode, Problem, ProblemCode, Readiness};
 use nova_proto::phase::{Phase as EndpointPhase, PhaseReason};
-use nova_supervisor::config::Config;
+use nova_supervisor_config::Config;
 
 use super::causes::{CAUSES, Cause, id_of};
 use super::discover::{Agent, Daemon, LOCAL_SUPERVISOR, Node, Supervisor};

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use nova_daemon::backoff::Backoff;
 use nova_daemon::grpc::UnixConnector;
+use nova_supervisor_config::SpireConfig;
 use spire_api::pb::spire::api::agent::delegatedidentity::v1::delegated_identity_client::DelegatedIdentityClient;
 use spire_api::pb::spire::api::agent::delegatedidentity::v1::{
     FetchJwtsviDsRequest, SubscribeToJwtBundlesRequest, SubscribeToJwtBundlesResponse, SubscribeToX509BundlesRequest,
@@ -17,7 +18,7 @@ use tokio::sync::Semaphore;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status, Streaming};
 
-use super::{SpireConfig, SpireTiming};
+use super::SpireTiming;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum SVID subscriptions being opened at once. The agent attests the caller for each one, reading `/proc` and

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use nova_daemon::error_chain;
 use nova_proto::admin::{Problem, ProblemCode};
+use nova_supervisor_config::{FederatedConfig, SpireConfig};
 use rustls::pki_types::CertificateDer;
 use spire_api::pb::spire::api::agent::delegatedidentity::v1::{
     SubscribeToJwtBundlesResponse, SubscribeToX509BundlesResponse,
@@ -18,7 +19,6 @@ use tokio::sync::watch;
 use tonic::{Code, Status, Streaming};
 use x509_parser::asn1_rs::{FromDer, Sequence};
 
-use super::SpireConfig;
 use super::agent::{AgentClient, describe_status, next_message};
 use crate::identity::subscription::publish_bundles;
 use crate::identity::{FederatedBundle, IdentityError, RootSet, TrustBundles, TrustDomain};
@@ -143,7 +143,7 @@ impl BundleStore {
             state.federated.values().flatten().filter(|domain| *domain != self.local_domain.as_str()).collect();
         let federated = domains.into_iter().filter_map(|domain| {
             let roots = Arc::clone(state.roots.get(domain)?);
-            Some((domain.clone(), FederatedBundle { name: FederatedBundle::default_name(domain), roots }))
+            Some((domain.clone(), FederatedBundle { name: FederatedConfig::default_name(domain), roots }))
         });
 
         let current = TrustBundles::new(self.local_domain.clone(), local_roots).with_federated(federated.collect());

@@ -14,45 +14,24 @@ mod selectors;
 mod svids;
 mod token;
 
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use nova_daemon::config::value::{InvalidValueError, ParseResult, text};
-use nova_daemon::config::{Section, value};
 use nova_daemon::secrets;
 use nova_proto::admin::Problem;
-use nova_proto::ids::SpiffeId;
+use nova_supervisor_config::SpireConfig;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
-use toml::de::DeValue;
 use zeroize::Zeroizing;
 
 use self::agent::AgentClient;
 use self::bundles::BundleStore;
-pub use self::selectors::SelectorTemplate;
-use super::read_trust_domain;
 use crate::identity::{
     IdentityError, IdentityRequest, IdentitySource, OwnTokenError, Subscription, SvidState, TokenKeys, TrustBundles,
     TrustDomain,
 };
-
-/// Configuration of the SPIRE identity source.
-#[derive(Debug, Clone)]
-pub struct SpireConfig {
-    /// The agent's admin socket.
-    pub socket: PathBuf,
-    /// The uid that must be serving the socket. Root is always accepted.
-    pub agent_uid: u32,
-    /// The trust domain of the node's workloads.
-    pub trust_domain: String,
-    /// Templates for the selectors that identify a workload to the agent.
-    pub selectors: Vec<SelectorTemplate>,
-    /// The SPIFFE ID that the supervisor's own JWT-SVID must have. If `None`, any non-workload ID is accepted.
-    pub supervisor_id: Option<SpiffeId>,
-}
 
 /// Timeouts and intervals of the SPIRE source. Production uses the defaults.
 #[derive(Debug, Clone, Copy)]
@@ -99,23 +78,6 @@ pub struct SpireSource {
 enum Command {
     Svid(IdentityRequest, watch::Sender<SvidState>),
     Token(String, oneshot::Sender<Result<Zeroizing<String>, OwnTokenError>>),
-}
-
-impl SpireConfig {
-    pub(super) fn read(section: &mut Section<'_>) -> Option<Self> {
-        let remedy = "set it to the agent's admin_socket_path, such as \"/run/spire/agent/private/admin.sock\"";
-        let socket = section.file("socket", remedy).and_then(|path| section.check_socket_path("socket", path));
-        let agent_uid = section.optional("agent_uid", value::id(0..=u32::MAX - 1)).unwrap_or(0);
-        let trust_domain = read_trust_domain(section);
-
-        let mut selectors = section.list("selectors", SelectorTemplate::parse);
-        if selectors.is_empty() {
-            selectors.push(SelectorTemplate::default());
-        }
-
-        let supervisor_id = section.optional("supervisor_id", parse_spiffe_id);
-        Some(Self { socket: socket?, agent_uid, trust_domain: trust_domain?, selectors, supervisor_id })
-    }
 }
 
 impl SpireSource {
@@ -185,12 +147,6 @@ impl IdentitySource for SpireSource {
         let _closed = self.command_tx.send(Command::Token(audience.to_owned(), reply_tx));
         async { token_rx.await.unwrap_or(Err(OwnTokenError::Stopped)) }.boxed()
     }
-}
-
-fn parse_spiffe_id(value: &DeValue<'_>) -> ParseResult<SpiffeId> {
-    let remedy =
-        "use the ID of the supervisor's own registration entry, such as \"spiffe://prod.example/nova/supervisor\"";
-    SpiffeId::new(text(value)?).map_err(|error| InvalidValueError::new(error.to_string(), remedy))
 }
 
 /// The main loop of the source's thread.

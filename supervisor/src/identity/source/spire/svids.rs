@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use nova_daemon::error_chain;
+use nova_supervisor_config::SpireConfig;
 use rustls::pki_types::CertificateDer;
 use spire_api::pb::spire::api::agent::delegatedidentity::v1::{SubscribeToX509sviDsResponse, X509svidWithKey};
 use spire_api::pb::spire::api::types::Selector;
@@ -16,10 +17,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 
-use super::SpireConfig;
 use super::agent::{AgentClient, SvidStream, describe_status};
 use super::bundles::{BundleStore, FederationGuard};
-use super::selectors::format_selectors;
+use super::selectors::{format_selectors, render_selector};
 use crate::identity::{IdentityError, IdentityRequest, RootSet, Svid, SvidState, TrustBundles};
 
 /// Maximum number of registered IDs listed in an error message.
@@ -65,7 +65,7 @@ impl SvidWatcher {
         Self {
             agent: Arc::clone(agent),
             config: Arc::clone(config),
-            selectors: config.selectors.iter().map(|template| template.render(&request)).collect(),
+            selectors: config.selectors.iter().map(|template| render_selector(template, &request)).collect(),
             request,
             trust: bundles.trust_bundles(),
             federation: bundles.register_federation(),

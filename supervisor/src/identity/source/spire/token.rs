@@ -6,10 +6,10 @@
 use std::time::Duration;
 
 use nova_proto::ids::SpiffeId;
+use nova_supervisor_config::SpireConfig;
 use spire_api::pb::spire::api::types::Jwtsvid;
 use zeroize::Zeroizing;
 
-use super::SpireConfig;
 use super::agent::{AgentClient, describe_status};
 use crate::identity::OwnTokenError;
 

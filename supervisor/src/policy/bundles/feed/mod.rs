@@ -23,6 +23,7 @@ use nova_engine::engine::Policy;
 use nova_model::WorkloadRef;
 use nova_proto::admin::supervisor::PolicyView;
 use nova_proto::admin::{Problem, ProblemCode};
+use nova_supervisor_config::{BundleSource, PolicyConfig};
 
 use super::MAX_BUNDLE_BYTES;
 use super::http::FetchTiming;
@@ -30,7 +31,6 @@ use super::rejection::BundleLoadError;
 use super::status::{ActiveBundle, FeedState};
 use super::store::{BundleStore, StoreError};
 use super::verifier::{self, Verifier};
-use crate::config::{BundleSource, PolicyConfig};
 use crate::policy::active::PolicyCell;
 use crate::sync::lock;
 

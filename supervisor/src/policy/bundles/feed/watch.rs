@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use nova_daemon::file_watch::PollTimer;
+use nova_supervisor_config::{BundleSource, HttpSource};
 
 use super::{BundleFeed, FeedOutcome};
-use crate::config::{BundleSource, HttpSource};
 use crate::policy::bundles::http::{BundleClient, Fetched, jitter};
 use crate::policy::bundles::rejection::BundleLoadError;
 use crate::sync::lock;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use http::header::{ACCEPT, CONTENT_TYPE, ETAG, HeaderValue, IF_NONE_MATCH};
 use http::{HeaderMap, StatusCode};
+use nova_supervisor_config::HttpSource;
 
 use super::{BundleFetchError, FetchTiming};
-use crate::config::HttpSource;
 use crate::net::http_client::{FetchError, FetchLimits, FetchResponse, RemoteService};
 use crate::policy::bundles::MAX_BUNDLE_BYTES;
 

@@ -1,16 +1,16 @@
 //! Value parsers specific to the supervisor. The common ones are re-exported from `nova_daemon`.
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-pub(super) use nova_daemon::config::value::*;
+pub(crate) use nova_daemon::config::value::*;
 
 use nova_model::WorkloadRef;
 use toml::de::DeValue;
 
-use super::Mode;
+use crate::Mode;
 use crate::identity;
 
 /// Parses a header name, or a prefix followed by `*`.
-pub(super) fn header_pattern(value: &DeValue<'_>) -> ParseResult<String> {
+pub(crate) fn header_pattern(value: &DeValue<'_>) -> ParseResult<String> {
     let text = text(value)?;
     let name = text.strip_suffix('*').unwrap_or(text);
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
@@ -22,13 +22,13 @@ pub(super) fn header_pattern(value: &DeValue<'_>) -> ParseResult<String> {
     Err(InvalidValueError::new(format!("{text:?} is not a valid header name"), remedy))
 }
 
-pub(super) fn workload(value: &DeValue<'_>) -> ParseResult<WorkloadRef> {
+pub(crate) fn workload(value: &DeValue<'_>) -> ParseResult<WorkloadRef> {
     let remedy = "use TENANT/NAME of the workload that this instance serves";
     text(value)?.parse::<WorkloadRef>().map_err(|error| InvalidValueError::new(error.to_string(), remedy))
 }
 
 /// Parses an asymmetric JWT algorithm. HMAC is rejected because any verifier of such tokens could also forge them.
-pub(super) fn algorithm(value: &DeValue<'_>) -> ParseResult<jsonwebtoken::Algorithm> {
+pub(crate) fn algorithm(value: &DeValue<'_>) -> ParseResult<jsonwebtoken::Algorithm> {
     use jsonwebtoken::{Algorithm, AlgorithmFamily};
     let remedy = "use one or more of RS256, RS384, RS512, PS256, PS384, PS512, ES256, ES384, EdDSA";
     let text = text(value)?;
@@ -38,7 +38,7 @@ pub(super) fn algorithm(value: &DeValue<'_>) -> ParseResult<jsonwebtoken::Algori
 }
 
 /// Parses the inline table of a federated trust domain.
-pub(super) fn federated(value: &DeValue<'_>) -> ParseResult<super::FederatedConfig> {
+pub(crate) fn federated(value: &DeValue<'_>) -> ParseResult<super::FederatedConfig> {
     let remedy = "write {trust_domain = \"partner.example\", bundle = \"partner.pem\", name = \"partner\"}";
     let table = value.as_table().ok_or_else(|| InvalidValueError::new("is not a table", remedy))?;
     let known_keys = ["trust_domain", "bundle", "name"];
@@ -56,7 +56,7 @@ pub(super) fn federated(value: &DeValue<'_>) -> ParseResult<super::FederatedConf
 
     let name = match table.get("name") {
         Some(value) => text(value.get_ref())?.to_owned(),
-        None => identity::FederatedBundle::default_name(&trust_domain),
+        None => super::FederatedConfig::default_name(&trust_domain),
     };
 
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
@@ -69,14 +69,14 @@ pub(super) fn federated(value: &DeValue<'_>) -> ParseResult<super::FederatedConf
 }
 
 /// Parses the full URL of a bundle or JWKS.
-pub(super) fn resource_url(value: &DeValue<'_>) -> ParseResult<super::url::ServiceUrl> {
+pub(crate) fn resource_url(value: &DeValue<'_>) -> ParseResult<super::url::ServiceUrl> {
     let remedy = "use https://host/path, http://127.0.0.1:port/path or unix:///run/x.sock:/path";
     let text = text(value)?;
     super::url::parse(text).map_err(|error| InvalidValueError::new(format_url_error(text, &error), remedy))
 }
 
 /// Parses a base URL without a path.
-pub(super) fn server_url(value: &DeValue<'_>) -> ParseResult<super::url::ServiceUrl> {
+pub(crate) fn server_url(value: &DeValue<'_>) -> ParseResult<super::url::ServiceUrl> {
     let remedy = "use https://host:port or unix:///run/x.sock, without a path";
     let text = text(value)?;
     super::url::parse_server(text).map_err(|error| InvalidValueError::new(format_url_error(text, &error), remedy))
@@ -87,7 +87,7 @@ fn format_url_error(url: &str, error: &super::url::UrlError) -> String {
     if url.contains('@') { format!("the URL {error}") } else { format!("{url:?} {error}") }
 }
 
-pub(super) fn mode(value: &DeValue<'_>) -> ParseResult<Mode> {
+pub(crate) fn mode(value: &DeValue<'_>) -> ParseResult<Mode> {
     match text(value)? {
         "dev" => Ok(Mode::Dev),
         "production" => Ok(Mode::Production),
@@ -96,7 +96,7 @@ pub(super) fn mode(value: &DeValue<'_>) -> ParseResult<Mode> {
 }
 
 /// Parses one network, or one per IP family.
-pub(super) fn subnets(value: &DeValue<'_>) -> ParseResult<Vec<IpNet>> {
+pub(crate) fn subnets(value: &DeValue<'_>) -> ParseResult<Vec<IpNet>> {
     let nets = match value.as_array() {
         Some(items) => items.iter().map(|item| subnet(item.get_ref())).collect::<ParseResult<Vec<_>>>()?,
         None => vec![subnet(value)?],
@@ -110,7 +110,7 @@ pub(super) fn subnets(value: &DeValue<'_>) -> ParseResult<Vec<IpNet>> {
 }
 
 /// Parses the subnet of loopback routes.
-pub(super) fn nominal_subnet(value: &DeValue<'_>) -> ParseResult<Ipv4Net> {
+pub(crate) fn nominal_subnet(value: &DeValue<'_>) -> ParseResult<Ipv4Net> {
     match subnet(value)? {
         IpNet::V4(net)
             if nova_model::LoopbackMap::PREFIX_LENGTHS.contains(&net.prefix_len()) && net.network().is_private() =>
@@ -124,7 +124,7 @@ pub(super) fn nominal_subnet(value: &DeValue<'_>) -> ParseResult<Ipv4Net> {
 }
 
 /// Parses a /96 NAT64 prefix (RFC 6052).
-pub(super) fn nat64(value: &DeValue<'_>) -> ParseResult<Ipv6Net> {
+pub(crate) fn nat64(value: &DeValue<'_>) -> ParseResult<Ipv6Net> {
     let remedy = "use a prefix such as \"64:ff9b:1:2::/96\"";
     match subnet(value)? {
         IpNet::V6(prefix) if prefix.prefix_len() == 96 => Ok(prefix),

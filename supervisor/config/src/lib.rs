@@ -6,7 +6,9 @@
 mod credentials;
 mod egress;
 mod host_services;
+mod identity;
 mod sections;
+mod selector;
 mod tables;
 mod url;
 mod value;
@@ -21,11 +23,11 @@ use nova_daemon::config::{self, SandboxConfig};
 use nova_daemon::report::Report;
 use nova_model::{LoopbackMap, WorkloadRef};
 
-use crate::identity::IdentityConfig;
-
 pub use credentials::{CredentialConfig, VaultConfig, VaultLogin};
 pub use egress::{EgressConfig, ProxyBypass, ProxyConfig, ProxyUrl};
 pub use host_services::HostService;
+pub use identity::{IdentityConfig, SpireConfig};
+pub use selector::SelectorTemplate;
 pub use url::{ServiceTransport, ServiceUrl};
 
 /// Whether development-only features are allowed.
@@ -181,6 +183,13 @@ pub struct FederatedConfig {
     pub bundle: Option<PathBuf>,
     /// The name that rules use in `external_ca`.
     pub name: String,
+}
+
+impl FederatedConfig {
+    /// Returns the name that rules use for a trust domain without a configured one.
+    pub fn default_name(trust_domain: &str) -> String {
+        trust_domain.replace(['.', '_'], "-")
+    }
 }
 
 /// The `[interception]` section.

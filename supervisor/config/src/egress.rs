@@ -8,8 +8,8 @@ use nova_daemon::config::{Document, InvalidValueError};
 use nova_model::host::{Authority, Host};
 use toml::de::DeValue;
 
-use super::url::strip_http_scheme;
-use super::value;
+use crate::url::strip_http_scheme;
+use crate::value;
 
 /// The `[egress]` section, with the parent proxies that it and rules can reference.
 #[derive(Debug, Clone)]
@@ -65,7 +65,7 @@ pub struct ProxyUrl {
     pub port: u16,
 }
 
-pub(super) fn parse_egress(document: &Document<'_>) -> EgressConfig {
+pub(crate) fn parse_egress(document: &Document<'_>) -> EgressConfig {
     let proxies = parse_proxies(document);
     let mut section = document.optional_section("egress");
     let tls12 = section.optional("tls12", value::flag).unwrap_or(true);

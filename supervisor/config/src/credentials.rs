@@ -6,8 +6,8 @@ use std::time::Duration;
 use nova_daemon::config::{Document, InvalidValueError, Section};
 use toml::de::DeValue;
 
-use super::value::{self, ParseResult};
-use super::{ServiceTransport, ServiceUrl};
+use crate::value::{self, ParseResult};
+use crate::{ServiceTransport, ServiceUrl};
 
 /// At this interval, a thousand nodes with ten credentials each send the store 330 requests per second.
 const DEFAULT_REFRESH_INTERVAL: Duration = Duration::from_secs(30);
@@ -61,7 +61,7 @@ pub enum VaultLogin {
     },
 }
 
-pub(super) fn parse_credentials(document: &Document<'_>, dev: bool) -> Option<CredentialConfig> {
+pub(crate) fn parse_credentials(document: &Document<'_>, dev: bool) -> Option<CredentialConfig> {
     let mut section = document.optional_section("credentials");
     let config = if section.has("vault") {
         if section.has("dir") {

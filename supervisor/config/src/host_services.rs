@@ -8,7 +8,7 @@ use nova_model::host::{HOST_SERVICE_SUFFIX, Host};
 use nova_model::ssrf_guard::{METADATA_V4, METADATA_V6};
 use toml::de::DeValue;
 
-use super::value;
+use crate::value;
 
 /// The link-local metadata services: that of most clouds, ECS task credentials, Tencent Cloud and Scaleway.
 const LINK_LOCAL_METADATA: [Ipv4Addr; 4] = [
@@ -28,7 +28,7 @@ pub struct HostService {
 
 /// Parses the host services, which must not expose the metrics listeners, of which slot 0 has `metrics_port`,
 /// or the workload `subnets`.
-pub(super) fn parse(document: &Document<'_>, metrics_port: Option<u16>, subnets: &[IpNet]) -> Vec<HostService> {
+pub(crate) fn parse(document: &Document<'_>, metrics_port: Option<u16>, subnets: &[IpNet]) -> Vec<HostService> {
     let mut services: Vec<HostService> = Vec::new();
     for mut section in document.tables("host_services") {
         let host = section.required("name", parse_name, "set the name that rules use in `host_service`");

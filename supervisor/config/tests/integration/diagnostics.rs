@@ -6,8 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use nova_daemon::report::Report;
-use nova_supervisor::config::{Config, EndpointSource, Mode, RouteConfig};
-use nova_supervisor::identity::IdentityConfig;
+use nova_supervisor_config::{Config, EndpointSource, IdentityConfig, Mode, RouteConfig};
 
 const VALID: &str = r#"
 [node]

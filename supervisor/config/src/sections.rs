@@ -12,12 +12,12 @@ use nova_model::{DEV_TRUST_DOMAIN, LoopbackMap};
 use nova_proto::link::{GUEST_PORT, HOST_PORT, MIN_GUEST_PORT};
 use nova_proto::uds::ROOT;
 
-use super::{
+use crate::identity::IdentityConfig;
+use crate::{
     AuditConfig, BundleSource, Config, DnsSource, EndpointSource, FakeIpPolicy, GuestConfig, HttpSource,
     InterceptionConfig, Mode, NodeConfig, PolicyConfig, ResolverConfig, RouteConfig, ServiceTransport, SocketConfig,
     TrustConfig, credentials, egress, tables, value,
 };
-use crate::identity::IdentityConfig;
 
 const SECTIONS: [&str; 22] = [
     "node",
@@ -69,7 +69,7 @@ struct NodeContext {
     slot: u8,
 }
 
-pub(super) fn parse(text: &str, file: &Path) -> Result<Config, Report> {
+pub(crate) fn parse(text: &str, file: &Path) -> Result<Config, Report> {
     let document = Document::new(text, file);
     let config = parse_sections(&document);
     document.finish()?;

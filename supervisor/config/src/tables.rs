@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use nova_daemon::config::{Document, Section};
 
-use super::{CertificateConfig, FederatedConfig, KeySource, ServiceTransport, TokenConfig, TrustConfig, value};
+use crate::{CertificateConfig, FederatedConfig, KeySource, ServiceTransport, TokenConfig, TrustConfig, value};
 
 /// Covers the usual clock skew between a token issuer and this node.
 const DEFAULT_LEEWAY: Duration = Duration::from_secs(30);
@@ -20,7 +20,7 @@ const DEFAULT_CRL_GRACE: Duration = Duration::from_hours(24);
 /// Time that a connected client has to reconnect with a renewed certificate.
 const DEFAULT_PEER_GRACE: Duration = Duration::from_mins(1);
 
-pub(super) fn parse_certificates(document: &Document<'_>) -> Vec<CertificateConfig> {
+pub(crate) fn parse_certificates(document: &Document<'_>) -> Vec<CertificateConfig> {
     let mut names = BTreeSet::new();
     let mut entries = Vec::new();
     for mut section in document.tables("certificates") {
@@ -42,7 +42,7 @@ pub(super) fn parse_certificates(document: &Document<'_>) -> Vec<CertificateConf
 }
 
 /// Parses the `[identity]` keys that are common to all sources.
-pub(super) fn parse_trust(section: &mut Section<'_>, own_domain: &str, provides_federated: bool) -> TrustConfig {
+pub(crate) fn parse_trust(section: &mut Section<'_>, own_domain: &str, provides_federated: bool) -> TrustConfig {
     let mut domains = BTreeSet::from([own_domain.to_owned()]);
     let mut names = BTreeSet::new();
     let mut federated = Vec::new();
@@ -71,7 +71,7 @@ pub(super) fn parse_trust(section: &mut Section<'_>, own_domain: &str, provides_
     TrustConfig { max_ttl, federated, crls, crl_grace, peer_grace }
 }
 
-pub(super) fn parse_tokens(document: &Document<'_>, dev: bool) -> Vec<TokenConfig> {
+pub(crate) fn parse_tokens(document: &Document<'_>, dev: bool) -> Vec<TokenConfig> {
     let mut issuers = BTreeSet::new();
     let mut entries = Vec::new();
     for mut section in document.tables("tokens") {

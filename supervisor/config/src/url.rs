@@ -35,7 +35,7 @@ pub enum ServiceTransport {
 
 /// An invalid URL. Each message completes a sentence whose subject is the URL.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum UrlError {
+pub(crate) enum UrlError {
     #[error("is not a URL of at most 2048 visible ASCII characters without a fragment")]
     Syntax,
     #[error("is neither https:// nor http:// nor unix://")]
@@ -56,7 +56,7 @@ pub(super) enum UrlError {
     SocketPath,
 }
 
-pub(super) fn parse(text: &str) -> Result<ServiceUrl, UrlError> {
+pub(crate) fn parse(text: &str) -> Result<ServiceUrl, UrlError> {
     if text.len() > MAX_URL_LEN || !text.bytes().all(|byte| byte.is_ascii_graphic()) || text.contains('#') {
         return Err(UrlError::Syntax);
     }
@@ -82,14 +82,14 @@ pub(super) fn parse(text: &str) -> Result<ServiceUrl, UrlError> {
 }
 
 /// Parses a base URL without a path. The request path is appended later.
-pub(super) fn parse_server(text: &str) -> Result<ServiceUrl, UrlError> {
+pub(crate) fn parse_server(text: &str) -> Result<ServiceUrl, UrlError> {
     let root_path = if text.starts_with("unix://") { ":/" } else { "/" };
     let url = parse(&format!("{}{root_path}", text.trim_end_matches('/')))?;
     if url.path == "/" { Ok(url) } else { Err(UrlError::UnexpectedPath) }
 }
 
 /// Strips `https://` or `http://`, and returns whether the scheme uses TLS along with the remainder.
-pub(super) fn strip_http_scheme(text: &str) -> Option<(bool, &str)> {
+pub(crate) fn strip_http_scheme(text: &str) -> Option<(bool, &str)> {
     let tls = text.strip_prefix("https://").map(|rest| (true, rest));
     tls.or_else(|| text.strip_prefix("http://").map(|rest| (false, rest)))
 }
