@@ -14,7 +14,6 @@ pub mod control;
 pub mod credentials;
 pub mod dial;
 pub mod endpoint;
-pub mod identity;
 pub mod jwt;
 mod limits;
 pub mod net;

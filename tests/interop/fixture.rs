@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
-use nova_supervisor::identity::IssuedCertificate;
+use nova_identity::IssuedCertificate;
 use nova_testkit::relay::TestRelay;
 use nova_testkit::{Node, NodeOptions, POD_X, free_port, issue_cert};
 use serde_json::{Value, json};

@@ -13,12 +13,12 @@ use std::sync::{Arc, Weak};
 
 use nova_daemon::admin::{self, AdminSocket};
 use nova_daemon::component::ComponentRegistry;
+use nova_identity::IdentitySource;
 
 use crate::audit::AuditSink;
 use crate::conn::ConnectionRegistry;
 use crate::credentials::Credentials;
 use crate::endpoint::table::EndpointTable;
-use crate::identity::IdentitySource;
 use crate::net::apps::AppSockets;
 use crate::policy::active::PolicyCell;
 use crate::policy::bundles::BundleFeed;

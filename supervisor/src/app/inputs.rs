@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use nova_daemon::component::Component;
 use nova_daemon::error_chain::{self, BoxError};
+use nova_identity::{DevCa, IdentityError, IdentitySource, PodCaIssuer};
 use nova_model::ssrf_guard::AddressGuard;
 use nova_supervisor_config::{Config, InterceptionConfig, Mode};
 
 use super::trust::TrustManager;
 use crate::credentials::Credentials;
 use crate::dial::ParentProxies;
-use crate::identity::{DevCa, IdentityError, IdentitySource, PodCaIssuer};
 use crate::jwt::{JwksError, RefreshTiming, TokenIssuers};
 use crate::net::dns_health::DnsHealth;
 use crate::net::hosts::StaticHosts;
@@ -54,7 +54,7 @@ impl Inputs {
         dev_ca: impl FnOnce() -> Result<DevCa, IdentityError>,
     ) -> Result<Self, Vec<SectionError>> {
         let mut diagnostics = Diagnostics::default();
-        let identity = crate::identity::open_source(&config.identity, config.node.mode == Mode::Dev, dev_ca);
+        let identity = nova_identity::open_source(&config.identity, config.node.mode == Mode::Dev, dev_ca);
         let identity = diagnostics.record("[identity]", identity);
         let trust = identity.clone().map(|source| TrustManager::open(source, config.trust.clone()));
         let trust = trust.and_then(|result| diagnostics.record("[identity]", result));

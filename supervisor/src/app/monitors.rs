@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use nova_daemon::component::Component;
 use nova_daemon::metrics::MetricsSnapshot;
+use nova_identity::{CaExpiry, IdentitySource, PodCaIssuer, Svid};
 use nova_proto::admin::{Problem, ProblemCode};
 use nova_proto::phase::PhaseReason;
 use nova_proto::uds::UdsRejectReason;
@@ -13,7 +14,6 @@ use nova_proto::uds::UdsRejectReason;
 use crate::control::delivery::is_mismatched;
 use crate::endpoint::Endpoint;
 use crate::endpoint::table::EndpointTable;
-use crate::identity::{CaExpiry, IdentitySource, PodCaIssuer, Svid};
 use crate::net::apps::AppSockets;
 use crate::net::listen::TCP_MIGRATE_REQ_PATH;
 use crate::policy::active::PolicyCell;

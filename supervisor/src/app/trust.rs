@@ -11,11 +11,11 @@ use nova_daemon::file_watch::{FileVersions, versions};
 use nova_engine::data::ExternalPeers;
 use nova_engine::engine::{CaCertificates, Policy};
 use nova_engine::input::LOCAL_CA;
+use nova_identity::{CrlSet, FederatedBundle, IdentityError, IdentitySource, RootSet, crl_files};
 use nova_proto::admin::{Problem, ProblemCode};
 use nova_supervisor_config::{FederatedConfig, TrustConfig};
 use rustls_pki_types::CertificateDer;
 
-use crate::identity::{CrlSet, FederatedBundle, IdentityError, IdentitySource, RootSet, crl_files};
 use crate::sync::lock;
 use crate::tls::TrustCell;
 

@@ -8,12 +8,12 @@ use std::time::Duration;
 use futures_util::future::LocalBoxFuture;
 use nova_audit::Reason;
 use nova_daemon::clock::Deadline;
+use nova_identity::PeerIdentity;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep_until};
 
 use crate::endpoint::port::{OpenPort, PortStage};
 use crate::endpoint::{Endpoint, EndpointStage};
-use crate::identity::PeerIdentity;
 use crate::limits::eviction::EvictionHandle;
 use crate::limits::memory;
 use crate::policy::active::PolicyCell;

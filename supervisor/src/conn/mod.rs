@@ -24,11 +24,11 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use nova_engine::input::Direction;
 use nova_framing::io::ValidatedIo;
+use nova_identity::PeerIdentity;
 
 use crate::audit::{AuditSink, Record, RecordKind};
 use crate::cause::log_cause;
 use crate::endpoint::{Admission, Endpoint, EndpointSpec};
-use crate::identity::PeerIdentity;
 use crate::net::stream::PrefixedStream;
 
 pub use close_watcher::{CloseWatcher, ConnectionEvent, PeerWatcher, until_close_deadline, until_closed};

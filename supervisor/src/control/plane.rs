@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use nova_identity::IdentitySource;
 use nova_model::Port;
 use tokio::sync::watch;
 
 use crate::credentials::Credentials;
 use crate::endpoint::table::EndpointTable;
 use crate::endpoint::{Endpoint, EndpointSpec};
-use crate::identity::IdentitySource;
 use crate::net::addressing::Addressing;
 use crate::net::apps::AppSockets;
 use crate::net::guest::HealthError;

@@ -15,12 +15,12 @@ use futures_util::future::{BoxFuture, ready};
 use nova_daemon::component::Component;
 use nova_daemon::error_chain::{BoxError, MultiError};
 use nova_daemon::file_watch::{FileVersions, Fingerprint, fingerprint};
+use nova_identity::{IdentitySource, read_secret, versions_with_tenants};
 use nova_model::{Workload, is_plain_name};
 
 use super::value::{CredentialValue, InvalidCredentialError};
 use super::{Credential, CredentialSource, UnavailableReason};
 use crate::endpoint::table::EndpointTable;
-use crate::identity::{IdentitySource, read_secret, versions_with_tenants};
 
 const MAX_FILES: usize = 1_000;
 

@@ -31,13 +31,13 @@ use futures_util::future::BoxFuture;
 use nova_daemon::component::Component;
 use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::FileVersions;
+use nova_identity::IdentitySource;
 use nova_model::Workload;
 use nova_proto::admin::{Problem, ProblemCode};
 use nova_supervisor_config::CredentialConfig;
 
 use crate::endpoint::EndpointSpec;
 use crate::endpoint::table::EndpointTable;
-use crate::identity::IdentitySource;
 
 pub use self::directory::CredentialDirError;
 use self::directory::DirectorySource;

@@ -14,7 +14,7 @@ pub(super) const MAX_VALUE_LEN: usize = 16 * 1024;
 pub enum InvalidCredentialError {
     /// The file is unreadable, is not a regular file, or is accessible to other users.
     #[error(transparent)]
-    File(#[from] crate::identity::IdentityError),
+    File(#[from] nova_identity::IdentityError),
     #[error("the value is empty; write the secret into it")]
     Empty,
     #[error("the value has more than {MAX_VALUE_LEN} bytes")]

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use nova_audit::Reason;
 use nova_engine::engine::CaCertificates;
+use nova_identity::RootSet;
 use nova_proto::ids::SpiffeId;
 use rustls::ClientConfig;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
@@ -18,7 +19,6 @@ use super::protocol::Alpn;
 use crate::authz::Permit;
 use crate::cause::log_cause;
 use crate::endpoint::Endpoint;
-use crate::identity::RootSet;
 use crate::net::stream::Stream;
 use crate::tls::{
     ALPN_HTTP2, ALPN_NOVA, Callee, ExternalRoots, HandshakeError, TlsVersions, TrustCell, client_config_for_external,
@@ -223,9 +223,10 @@ pub(super) fn dial_error(failure: HandshakeError, addr: SocketAddr) -> UpstreamD
 
 #[cfg(test)]
 mod tests {
+    use nova_identity::{TrustBundles, TrustDomain};
+
     use super::*;
     use crate::endpoint::table::tests::endpoint;
-    use crate::identity::{TrustBundles, TrustDomain};
 
     #[test]
     fn bounds_workload_config_cache() {

@@ -21,6 +21,7 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use nova_audit::Reason;
 use nova_daemon::token_bucket::TokenBucket;
+use nova_identity::PodCaCell;
 /// An endpoint's configuration, from the node agent or a file. [`Endpoint`] is its live state.
 pub use nova_model::Endpoint as EndpointSpec;
 use nova_proto::phase::{Phase, PhaseReason};
@@ -28,7 +29,6 @@ use tokio::sync::{Semaphore, watch};
 
 pub use self::handshake_stats::{HandshakeKind, HandshakeStats, InFlightHandshake};
 use self::probe_queue::ProbeQueue;
-use crate::identity::PodCaCell;
 use crate::limits::arrival::AcceptLimiter;
 pub use crate::limits::arrival::AcceptPermit;
 use crate::limits::budget::{BudgetPool, ConnectionBudget, EndpointShare, try_increment};

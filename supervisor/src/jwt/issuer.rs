@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use jsonwebtoken::{Algorithm, Validation, decode};
 use nova_engine::input::Token;
+use nova_identity::TokenKeys;
 use nova_model::ssrf_guard::AddressGuard;
 use nova_proto::ids::SpiffeId;
 use nova_supervisor_config::TokenConfig;
@@ -16,7 +17,6 @@ use tokio::sync::Notify;
 use super::keys::{JwksError, KeySet};
 use super::source::{JwksSource, read_jwks};
 use super::{TokenError, UnverifiedToken};
-use crate::identity::TokenKeys;
 
 /// Maximum values taken from one claim. Further values are ignored.
 const MAX_CLAIM_VALUES: usize = 100;

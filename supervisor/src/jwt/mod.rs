@@ -16,6 +16,7 @@ mod unverified;
 
 use std::sync::Arc;
 
+use nova_identity::TokenKeys;
 use nova_model::ssrf_guard::AddressGuard;
 use nova_proto::ids::SpiffeId;
 use nova_supervisor_config::TokenConfig;
@@ -25,8 +26,6 @@ pub use issuer::{TokenIssuer, VerifiedToken};
 pub use keys::{JwksError, KeySet};
 pub use refresh::RefreshTiming;
 pub use unverified::{MAX_TOKEN_LEN, UnverifiedToken};
-
-use crate::identity::TokenKeys;
 
 /// The set of trusted token issuers.
 #[derive(Default)]

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_daemon::file_watch;
+use nova_identity::TokenKeys;
 use nova_model::ssrf_guard::AddressGuard;
 use nova_supervisor_config::KeySource;
 use tokio::sync::watch;
 
 use super::keys::{JwksError, KeySet, KeyUse};
-use crate::identity::TokenKeys;
 use crate::net::http_client::RemoteService;
 use crate::policy::bundles::MAX_BUNDLE_BYTES;
 

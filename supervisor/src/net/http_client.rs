@@ -15,6 +15,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use nova_identity::{RootSet, read_client_certificate};
 use nova_model::ssrf_guard::AddressGuard;
 use nova_supervisor_config::{ServiceTransport, ServiceUrl};
 use rustls::ClientConfig;
@@ -26,7 +27,6 @@ use tokio::time::{Instant, timeout_at};
 use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
-use crate::identity::{RootSet, read_client_certificate};
 use crate::net::direct;
 use crate::tls::{ALPN_HTTP1, ExternalRoots, TlsVersions, client_config_for_external};
 

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use nova_identity::CertUsage;
 use rustls::pki_types::{CertificateDer, UnixTime};
 
 use super::chain_cache::identify_cached;
 use super::{HandshakeError, PeerIdentity, TrustCell};
-use crate::identity::CertUsage;
 use crate::sync::poll_on_wake;
 
 /// A callee's identity, as established by the TLS handshake.

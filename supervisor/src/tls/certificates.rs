@@ -9,12 +9,11 @@ use arc_swap::ArcSwap;
 use nova_daemon::component::{Component, ReloadError};
 use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::{FileVersions, versions};
+use nova_identity::{IdentityError, ServerCertificate};
 use nova_proto::admin::Problem;
 use nova_supervisor_config::CertificateConfig;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-
-use crate::identity::{IdentityError, ServerCertificate};
 
 /// A server certificate that is resolved on every handshake and reloaded when its files change.
 pub struct CertificateCell {

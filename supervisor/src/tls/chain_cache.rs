@@ -9,9 +9,8 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use aws_lc_rs::digest;
+use nova_identity::{CertUsage, IdentifyError, PeerIdentity, TrustBundles, identify};
 use rustls::pki_types::{CertificateDer, UnixTime};
-
-use crate::identity::{CertUsage, IdentifyError, PeerIdentity, TrustBundles, identify};
 
 /// Entries per thread. A linear search of this many hashes takes well under 1 µs.
 const CAPACITY: usize = 64;

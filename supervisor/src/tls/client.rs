@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use nova_identity::{CertUsage, HostRoots, RootSet, verify_host};
 use nova_proto::ids::SpiffeId;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_name};
@@ -14,7 +15,6 @@ use super::chain_cache::identify_cached;
 use super::failure::{WorkloadVerifyError, other_certificate_error, to_rustls};
 use super::web::web_roots;
 use super::{SvidCell, TlsVersions, TrustCell, alpn_protocols, provider, signature_methods};
-use crate::identity::{CertUsage, HostRoots, RootSet, verify_host};
 
 /// Builds the client configuration for one callee, which must present exactly `expected` under our own trust bundle.
 ///

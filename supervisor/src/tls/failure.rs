@@ -4,10 +4,9 @@ use std::io;
 use std::sync::Arc;
 
 use nova_audit::Reason;
+use nova_identity::{IdentifyError, LeafError};
 use nova_proto::ids::SpiffeId;
 use rustls::{AlertDescription, CertificateError, Error, OtherError};
-
-use crate::identity::{IdentifyError, LeafError};
 
 /// The reason a TLS handshake failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error, strum::IntoStaticStr)]

@@ -5,11 +5,11 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::SystemTime;
 
+use nova_identity::{IdentityError, PodCa};
 use rustls::ServerConfig;
 use rustls::sign::SingleCertAndKey;
 
 use super::server::{ClientAuth, TlsVersions, port_config};
-use crate::identity::{IdentityError, PodCa};
 
 /// Maximum cached leaves per endpoint and thread. When full, the one that expires first is evicted.
 const MAX_LEAVES: usize = 128;
@@ -87,8 +87,9 @@ mod tests {
     use std::collections::BTreeSet;
     use std::time::Duration;
 
+    use nova_identity::PodCaIssuer;
+
     use super::*;
-    use crate::identity::PodCaIssuer;
 
     fn ca(name: &str) -> Arc<PodCa> {
         let names = BTreeSet::from([name.to_owned()]);

@@ -38,7 +38,7 @@ pub use self::server::{ClientAuth, TlsVersions, port_config, quickack, server_co
 pub use self::svid_cell::SvidCell;
 pub use self::trust_cell::TrustCell;
 pub use self::web::web_roots_warning;
-pub use crate::identity::PeerIdentity;
+pub use nova_identity::PeerIdentity;
 
 pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
 pub(crate) const ALPN_HTTP1: &[u8] = b"http/1.1";

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use nova_identity::{CertUsage, IdentifyError};
 use rustls::crypto::verify_tls12_signature;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -11,9 +12,8 @@ use rustls::{DistinguishedName, Error, ServerConnection};
 use super::chain_cache::identify_cached;
 use super::failure::to_rustls;
 use super::{HandshakeError, PeerIdentity, TrustCell, signature_methods};
-use crate::identity::{CertUsage, IdentifyError};
 
-/// Accepts exactly the clients that [`identify`](crate::identity::identify) accepts under the current trust bundles.
+/// Accepts exactly the clients that [`identify`](nova_identity::identify) accepts under the current trust bundles.
 #[derive(Debug)]
 pub struct PeerVerifier {
     trust: Arc<TrustCell>,

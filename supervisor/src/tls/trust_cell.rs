@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
+use nova_identity::{CertUsage, IdentifyError, PeerIdentity, TrustBundles, reidentify};
 use rustls::pki_types::UnixTime;
 use tokio::sync::watch;
 
 use super::chain_cache::identify_cached;
 use super::failure::HandshakeError;
-use crate::identity::{CertUsage, IdentifyError, PeerIdentity, TrustBundles, reidentify};
 
 /// Holds the current trust bundles and notifies watchers when they change.
 #[derive(Debug)]

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use crate::identity::{HostRoots, RootSet};
+use nova_identity::{HostRoots, RootSet};
 
 static WEB_ROOTS: LazyLock<WebRoots> = LazyLock::new(WebRoots::load);
 

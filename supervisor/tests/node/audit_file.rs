@@ -10,7 +10,7 @@ use serde_json::Value;
 
 /// Starts a node whose audit log is in a separate `logs` directory that tests can move.
 fn start_node() -> Node {
-    let prepare = |dir: &std::path::Path, _: &nova_supervisor::identity::DevCa| {
+    let prepare = |dir: &std::path::Path, _: &nova_identity::DevCa| {
         fs::create_dir(dir.join("logs")).unwrap();
         std::os::unix::fs::symlink("logs/audit.jsonl", dir.join("audit.jsonl")).unwrap();
     };
@@ -92,7 +92,7 @@ fn fails_closed_while_log_is_missing() {
 }
 
 /// Puts the audit log on its own 100 MiB tmpfs.
-fn mount_small_disk(dir: &std::path::Path, _: &nova_supervisor::identity::DevCa) {
+fn mount_small_disk(dir: &std::path::Path, _: &nova_identity::DevCa) {
     let logs = dir.join("logs");
     fs::create_dir(&logs).unwrap();
     let mounted = namespaces::run("mount", &["-t", "tmpfs", "-o", "size=100m", "none", logs.to_str().unwrap()]);

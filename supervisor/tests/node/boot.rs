@@ -5,7 +5,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::time::Duration;
 
-use nova_supervisor::identity::DevCa;
+use nova_identity::DevCa;
 use nova_testkit::{
     Node, NodeOptions, POD_A, POD_X, RAW_PORT, TIMEOUT, dial, read_until, wait_until, wait_until_within,
 };

@@ -12,7 +12,7 @@ use std::{fs, thread};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::Signal;
-use nova_supervisor::identity::DevCa;
+use nova_identity::DevCa;
 use nova_testkit::h2::H2Conn;
 use nova_testkit::pair::SecondSupervisor;
 use nova_testkit::programs::{GrpcApp, go_clients, run};

@@ -5,7 +5,7 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::Path;
 use std::process::{Command, Output};
 
-use nova_supervisor::identity::DevCa;
+use nova_identity::DevCa;
 use nova_supervisor::net::routes::ensure_isolated_namespace;
 use nova_testkit::{supervisor_binary, svids};
 

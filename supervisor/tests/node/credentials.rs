@@ -79,7 +79,7 @@ fn injects_on_every_egress_method() {
 
 #[test]
 fn rejects_placeholder_amplification() {
-    let prepare_long_secret = |dir: &std::path::Path, ca: &nova_supervisor::identity::DevCa| {
+    let prepare_long_secret = |dir: &std::path::Path, ca: &nova_identity::DevCa| {
         (plan().prepare)(dir, ca);
         write_secret(dir, "filled", &"s".repeat(4096));
     };
@@ -229,7 +229,7 @@ fn reloads_rotated_secret_file() {
 #[test]
 fn sends_nothing_to_untrusted_upstream() {
     let node = Node::start_with(plan());
-    let untrusted_ca = nova_supervisor::identity::DevCa::generate().unwrap();
+    let untrusted_ca = nova_identity::DevCa::generate().unwrap();
     let certificate = issue_cert(&untrusted_ca, "spiffe://web/bearer", "bearer.test");
     let impostor = Upstream::https(&address(&node, "bearer"), &certificate);
     assert_eq!(node.send_egress(get("bearer.test", "/v1/x", "")).status, 502);

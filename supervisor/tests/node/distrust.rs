@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::sync::Arc;
 
-use nova_supervisor::identity::DevCa;
+use nova_identity::DevCa;
 use nova_testkit::tls_upstream::{TlsServer, TlsUpstream, server_tls_config};
 use nova_testkit::{GuestStream, HTTPS_PORT, Node, POD_X, read_head, read_request, read_response, svids, wait_until};
 

@@ -369,7 +369,7 @@ fn rejects_host_with_untrusted_certificate() {
     let node = Node::start();
 
     // The right name, but issued by the wrong CA.
-    let unknown_ca = nova_supervisor::identity::DevCa::generate().unwrap();
+    let unknown_ca = nova_identity::DevCa::generate().unwrap();
     let untrusted = Upstream::https(&node.addr(80, 9443), &issue_cert(&unknown_ca, "spiffe://web/api", "api.test"));
     let response = node.send_egress(get("http://api.test:9443/v1/a", "api.test:9443"));
     assert_eq!(response.status, 502, "{response:?}");

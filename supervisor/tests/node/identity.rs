@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use nova_supervisor::identity::{DevCa, IssuedCertificate};
+use nova_identity::{DevCa, IssuedCertificate};
 use nova_testkit::{
     HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RULES, TIMEOUT, TlsClient, assert_fields, boot_token, encode_hello,
     guest_socket, has_fields, read_response, svids, wait_until, yaml_patch,

@@ -5,8 +5,8 @@ use std::net::Shutdown;
 use std::time::{Duration, SystemTime};
 
 use nova_framing::{ExchangeTracker, MessageLimits};
+use nova_identity::IssuedCertificate;
 use nova_proto::ids::SpiffeId;
-use nova_supervisor::identity::IssuedCertificate;
 use nova_testkit::{
     HTTPS_PORT, Node, NodeOptions, POD_A, RAW_PORT, assert_fields, dial, issue_cert, read_head, read_request,
     read_response, read_response_with, serve_ok, wait_until,
@@ -29,7 +29,7 @@ fn rejects_untrusted_client_certs() {
 
     let past = SystemTime::now() - Duration::from_secs(3600);
     let expired = node.ca.issue_between(&x, "x.t.nova", past - Duration::from_secs(60), past).unwrap();
-    let untrusted_ca = nova_supervisor::identity::DevCa::generate().unwrap();
+    let untrusted_ca = nova_identity::DevCa::generate().unwrap();
     let clients = [
         ("no_client_cert", None),
         ("peer_untrusted", Some(issue_cert(&untrusted_ca, "spiffe://dev.invalid/t/t/w/x", "x.t.nova"))),

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use nova_supervisor::identity::DevCa;
+use nova_identity::DevCa;
 use nova_testkit::tls_upstream::{LeafCert, TlsUpstream, dns};
 use nova_testkit::{
     GuestStream, Node, NodeOptions, POD_X, RULES, Shared, TIMEOUT, Upstream, assert_fields, boot_token, client_config,

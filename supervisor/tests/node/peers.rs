@@ -5,8 +5,8 @@ use std::io::Write;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use nova_identity::{DevCa, IssuedCertificate};
 use nova_proto::ids::SpiffeId;
-use nova_supervisor::identity::{DevCa, IssuedCertificate};
 use nova_testkit::h2::{Event, NO_ERROR};
 use nova_testkit::pki::{dev_ca_params, dev_issuer, sign_crl};
 use nova_testkit::{

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::SocketAddr;
 
-use nova_supervisor::identity::IssuedCertificate;
+use nova_identity::IssuedCertificate;
 use nova_testkit::{Node, NodeOptions, POD_A, TlsClient};
 use serde_json::json;
 

@@ -118,7 +118,7 @@ fn environment_contains_no_secret() {
 
 /// Uses and rotates secrets, then searches for them in every written file and in `/proc/PID/<proc_name>`.
 fn assert_no_secret_leaks(proc_name: &str) {
-    let prepare = |dir: &Path, ca: &nova_supervisor::identity::DevCa| {
+    let prepare = |dir: &Path, ca: &nova_identity::DevCa| {
         (plan().prepare)(dir, ca);
         svids::write_all(dir, ca);
     };

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use nova_supervisor::identity::DevCa;
+use nova_identity::DevCa;
 use nova_testkit::{
     HttpResponse, Node, NodeOptions, POD_A, POD_B, POD_X, TlsClient, Upstream, assert_fields, header, issue_cert,
     svids, wait_until,

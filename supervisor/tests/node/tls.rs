@@ -7,8 +7,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use nova_identity::{DevCa, IssuedCertificate};
 use nova_proto::ids::SpiffeId;
-use nova_supervisor::identity::{DevCa, IssuedCertificate};
 use nova_testkit::{
     HTTPS_PORT, Node, NodeOptions, TlsClient, assert_all_fields, client_config, client_config_with_versions,
     has_fields, issue_cert, wait_until,

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
-use nova_supervisor::identity::IssuedCertificate;
+use nova_identity::IssuedCertificate;
 use nova_testkit::{
     AppLog, GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, RULES, TlsClient, assert_fields, dial, has_fields,
     raise_fd_limit, read_head, read_request, read_response, serve_echo, serve_ok, wait_until, yaml_patch,

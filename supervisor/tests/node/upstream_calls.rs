@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
+use nova_identity::DevCa;
 use nova_proto::ids::SpiffeId;
-use nova_supervisor::identity::DevCa;
 use nova_testkit::h2::{Event, GOAWAY, H2Conn, H2Response, REFUSED_STREAM, find_field};
 use nova_testkit::tls_upstream::{TlsServer, TlsUpstream, UpstreamConn, server_tls_config};
 use nova_testkit::{

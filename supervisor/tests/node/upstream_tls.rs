@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, SystemTime};
 
+use nova_identity::DevCa;
 use nova_proto::ids::SpiffeId;
-use nova_supervisor::identity::DevCa;
 use nova_testkit::h2::{DATA, HEADERS, encode_frame};
 use nova_testkit::pki::{Ca, expired};
 use nova_testkit::tls_upstream::{LeafCert, TlsUpstream, dns, server_tls_config, server_tls_config_with_versions, uri};

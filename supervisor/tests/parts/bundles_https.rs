@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use nova_supervisor::identity::{DevCa, IssuedCertificate};
+use nova_identity::{DevCa, IssuedCertificate};
 use nova_supervisor_config::{HttpSource, ServiceTransport, ServiceUrl};
 use nova_testkit::bundles::{BundleFixture, ONLY_A, fast_timing, write_atomic};
 use nova_testkit::{TIMEOUT, issue_cert, read_raw_head, server_config};

@@ -12,15 +12,13 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use nova_audit::Reason;
+use nova_identity::{DevCa, DevSource, IdentityRequest, IdentitySource, Subscription, SvidState, TrustBundles};
 use nova_model::Port;
 use nova_proto::control as proto;
 use nova_supervisor::control::client::{AgentClient, InstanceInfo};
 use nova_supervisor::control::{ControlHandle, DataPlane, PolicyView, RouteManager, Services, Timing};
 use nova_supervisor::endpoint::table::EndpointTable;
 use nova_supervisor::endpoint::{Endpoint, EndpointSpec, EndpointStage};
-use nova_supervisor::identity::{
-    DevCa, DevSource, IdentityRequest, IdentitySource, Subscription, SvidState, TrustBundles,
-};
 use nova_supervisor::net::addressing::Addressing;
 use nova_supervisor::net::guest::HealthError;
 use nova_supervisor::net::pair::InstancePair;

@@ -13,12 +13,10 @@ use base64::engine::general_purpose::STANDARD;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use nova_daemon::component::Component;
+use nova_identity::{DevCa, DevSource, IdentityRequest, IdentitySource, OwnTokenError, Subscription, TrustBundles};
 use nova_supervisor::credentials::Credentials;
 use nova_supervisor::endpoint::table::EndpointTable;
 use nova_supervisor::endpoint::{Endpoint, EndpointSpec};
-use nova_supervisor::identity::{
-    DevCa, DevSource, IdentityRequest, IdentitySource, OwnTokenError, Subscription, TrustBundles,
-};
 use nova_supervisor_config::{CredentialConfig, ServiceTransport, ServiceUrl, VaultConfig, VaultLogin};
 use nova_testkit::endpoint::spec;
 use nova_testkit::tokens::{IssuerKey, now, sign};

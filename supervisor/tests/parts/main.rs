@@ -15,7 +15,6 @@ mod control_support;
 mod credentials_login;
 mod decide;
 mod decide_credentials;
-mod spire;
 mod tls_chains;
 mod tls_constraints;
 mod tls_identity;

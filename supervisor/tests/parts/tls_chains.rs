@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use nova_supervisor::identity::{CertUsage, RootSet, TrustBundles, TrustDomain, identify};
+use nova_identity::{CertUsage, RootSet, TrustBundles, TrustDomain, identify};
 use nova_supervisor::tls::{Callee, ExternalRoots, HandshakeError, PeerVerifier};
 use nova_testkit::pki::{Ca, LeafCert, expired, set_validity};
 use rcgen::CertificateParams;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use nova_supervisor::identity::RootSet;
+use nova_identity::RootSet;
 use nova_supervisor::tls::{ExternalRoots, HandshakeError};
 use nova_testkit::pki::{Ca, LeafCert, expired, uri};
 use rcgen::{

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use nova_audit::Reason;
-use nova_supervisor::identity::{CertUsage, CrlSet, FederatedBundle, TrustBundles, identify};
+use nova_identity::{CertUsage, CrlSet, FederatedBundle, TrustBundles, identify};
 use nova_supervisor::tls::{HandshakeError, PeerVerifier, TrustCell};
 use nova_testkit::pki::{Ca, LeafCert, set_validity, uri};
 use rcgen::{BasicConstraints, IsCa, KeyUsagePurpose};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use nova_audit::Reason;
-use nova_supervisor::identity::{CertUsage, RootSet, identify};
+use nova_identity::{CertUsage, RootSet, identify};
 use nova_supervisor::tls::{
     ExternalRoots, HandshakeError, SvidCell, TlsVersions, client_config_for_external, quickack,
 };
@@ -16,13 +16,13 @@ use tokio::io::AsyncReadExt;
 
 use crate::tls_support::{
     MtlsServer, PARTNER, SERVICE_A, WORKLOAD_X, bundles, connect, connect_external, dns, handshake_external, id,
-    raw_client, trust, with_chain, workload_client,
+    raw_client, svid_cell, trust, with_chain, workload_client,
 };
 
 /// Returns the error with which a server that trusts `own` and `partner` rejects a client presenting `credential`.
 async fn rejection_for(own: &Ca, partner: &Ca, credential: Option<LeafCert>) -> HandshakeError {
     let trust = trust(own, &[("partner-ca", partner)]);
-    let outcome = connect(&MtlsServer::new(own.cell(SERVICE_A), &trust), &raw_client(credential)).await;
+    let outcome = connect(&MtlsServer::new(svid_cell(own, SERVICE_A), &trust), &raw_client(credential)).await;
     assert_eq!(outcome.client, Err(HandshakeError::RejectedByPeer), "the client must not receive any data");
     outcome.server.expect_err("the server must reject the client")
 }
@@ -36,8 +36,8 @@ fn two_cas() -> (Ca, Ca) {
 async fn workloads_use_post_quantum_key_exchange() {
     let ca = Ca::new("own");
     let trust = trust(&ca, &[]);
-    let server = MtlsServer::new(ca.cell(SERVICE_A), &trust);
-    let client = workload_client(&ca.cell(WORKLOAD_X), &trust, SERVICE_A);
+    let server = MtlsServer::new(svid_cell(&ca, SERVICE_A), &trust);
+    let client = workload_client(&svid_cell(&ca, WORKLOAD_X), &trust, SERVICE_A);
 
     let outcome = connect(&server, &client).await;
     assert_eq!(outcome.key_exchange, Some(NamedGroup::X25519MLKEM768));
@@ -190,7 +190,7 @@ async fn requires_matching_intermediate_in_chain() {
     let mut with_decoys = with_chain(intermediate.issue(WORKLOAD_X), &[&intermediate]);
     with_decoys.chain.extend((0..8).map(|n| Ca::new(&format!("unrelated {n}")).der()));
     let trust = trust(&own, &[("partner-ca", &partner)]);
-    let outcome = connect(&MtlsServer::new(own.cell(SERVICE_A), &trust), &raw_client(Some(with_decoys))).await;
+    let outcome = connect(&MtlsServer::new(svid_cell(&own, SERVICE_A), &trust), &raw_client(Some(with_decoys))).await;
     assert_eq!(outcome.server.unwrap().spiffe_id, Some(id(WORKLOAD_X)));
 }
 
@@ -218,8 +218,8 @@ fn rejects_trailing_bytes_in_certificate() {
 async fn rejects_callee_with_wrong_id() {
     let own = Ca::new("own");
     let trust = trust(&own, &[]);
-    let server = MtlsServer::new(own.cell("spiffe://nova.test/t/t/w/b"), &trust);
-    let outcome = connect(&server, &workload_client(&own.cell(WORKLOAD_X), &trust, SERVICE_A)).await;
+    let server = MtlsServer::new(svid_cell(&own, "spiffe://nova.test/t/t/w/b"), &trust);
+    let outcome = connect(&server, &workload_client(&svid_cell(&own, WORKLOAD_X), &trust, SERVICE_A)).await;
     assert_eq!(outcome.client, Err(HandshakeError::WrongIdentity));
     assert!(HandshakeError::WrongIdentity.is_certificate_error());
 }
@@ -229,8 +229,8 @@ async fn rejects_callee_from_partner_ca() {
     let (own, partner) = two_cas();
     let trust = trust(&own, &[("partner-ca", &partner)]);
     for claimed in [SERVICE_A, PARTNER] {
-        let server = MtlsServer::new(partner.cell(claimed), &trust);
-        let outcome = connect(&server, &workload_client(&own.cell(WORKLOAD_X), &trust, claimed)).await;
+        let server = MtlsServer::new(svid_cell(&partner, claimed), &trust);
+        let outcome = connect(&server, &workload_client(&svid_cell(&own, WORKLOAD_X), &trust, claimed)).await;
         let error = outcome.client.expect_err("callees must chain to the local bundle");
         assert!(error.is_certificate_error(), "{claimed}: {error}");
     }
@@ -240,14 +240,15 @@ async fn rejects_callee_from_partner_ca() {
 async fn fails_handshake_without_svid() {
     let own = Ca::new("own");
     let trust = trust(&own, &[]);
-    let server = MtlsServer::new(own.cell(SERVICE_A), &trust);
+    let server = MtlsServer::new(svid_cell(&own, SERVICE_A), &trust);
     let outcome = connect(&server, &workload_client(&SvidCell::empty(), &trust, SERVICE_A)).await;
     assert_eq!(outcome.client, Err(HandshakeError::NoSvid));
 
-    let cell = own.cell(SERVICE_A);
+    let cell = svid_cell(&own, SERVICE_A);
     cell.clear();
     let outcome =
-        connect(&MtlsServer::new(cell, &trust), &workload_client(&own.cell(WORKLOAD_X), &trust, SERVICE_A)).await;
+        connect(&MtlsServer::new(cell, &trust), &workload_client(&svid_cell(&own, WORKLOAD_X), &trust, SERVICE_A))
+            .await;
     assert_eq!(outcome.server, Err(HandshakeError::NoSvid));
     assert_eq!(outcome.client, Err(HandshakeError::RejectedByPeer));
 }
@@ -256,8 +257,8 @@ async fn fails_handshake_without_svid() {
 async fn identifies_local_workload() {
     let (own, partner) = two_cas();
     let trust = trust(&own, &[("partner-ca", &partner)]);
-    let server = MtlsServer::new(own.cell(SERVICE_A), &trust);
-    let outcome = connect(&server, &workload_client(&own.cell(WORKLOAD_X), &trust, SERVICE_A)).await;
+    let server = MtlsServer::new(svid_cell(&own, SERVICE_A), &trust);
+    let outcome = connect(&server, &workload_client(&svid_cell(&own, WORKLOAD_X), &trust, SERVICE_A)).await;
     assert_eq!(outcome.client, Ok(()));
     assert_eq!(outcome.alpn.as_deref(), Some(b"http/1.1".as_slice()));
 
@@ -274,7 +275,7 @@ async fn identifies_partner_with_its_ca() {
 
     let other = Ca::new("other");
     let trust = trust(&own, &[("another-ca", &other), ("partner-ca", &partner)]);
-    let server = MtlsServer::new(own.cell(SERVICE_A), &trust);
+    let server = MtlsServer::new(svid_cell(&own, SERVICE_A), &trust);
     for _attempt in 0..2 {
         let intermediate = partner.intermediate("partner issuing", |_| {});
         let leaf = with_chain(intermediate.issue(PARTNER), &[&intermediate]);
@@ -291,7 +292,7 @@ async fn identifies_partner_with_its_ca() {
 async fn applies_new_roots_to_next_handshake() {
     let (own, partner) = two_cas();
     let trust = trust(&own, &[]);
-    let server = MtlsServer::new(own.cell(SERVICE_A), &trust);
+    let server = MtlsServer::new(svid_cell(&own, SERVICE_A), &trust);
     let client = raw_client(Some(partner.issue(PARTNER)));
     assert_eq!(connect(&server, &client).await.server, Err(HandshakeError::UnknownIssuer));
 
@@ -308,8 +309,8 @@ async fn presents_rotated_svid() {
     let old = Ca::new("old");
     let new = Ca::new("new");
     let trust = trust(&old, &[]);
-    let server = MtlsServer::new(old.cell(SERVICE_A), &trust);
-    let cell = old.cell(WORKLOAD_X);
+    let server = MtlsServer::new(svid_cell(&old, SERVICE_A), &trust);
+    let cell = svid_cell(&old, WORKLOAD_X);
     let client = workload_client(&cell, &trust, SERVICE_A);
     assert!(connect(&server, &client).await.server.is_ok());
 
@@ -323,7 +324,7 @@ async fn presents_rotated_svid() {
 async fn disables_session_resumption() {
     let own = Ca::new("own");
     let trust = trust(&own, &[]);
-    let server = MtlsServer::new(own.cell(SERVICE_A), &trust);
+    let server = MtlsServer::new(svid_cell(&own, SERVICE_A), &trust);
 
     // The default rustls client caches sessions and resumes them if the server allows it.
     let client = raw_client(Some(own.issue(WORKLOAD_X)));
@@ -364,7 +365,7 @@ async fn allows_tls12_only_for_external_hosts() {
 
     let roots = ExternalRoots::Custom(own.roots());
     let external = client_config_for_external(&roots, &[b"http/1.1"], TlsVersions::Tls12And13).unwrap();
-    let workload = workload_client(&own.cell(WORKLOAD_X), &trust, SERVICE_A);
+    let workload = workload_client(&svid_cell(&own, WORKLOAD_X), &trust, SERVICE_A);
     for (client, expected) in [(external, Ok(())), (workload, Err(HandshakeError::Protocol))] {
         let LeafCert { chain, key } = own.issue_with(SERVICE_A, |p| p.subject_alt_names.push(dns("api.stripe.com")));
         let server = server_tls_config_with_versions(chain, key.serialized_der(), &[], &[&rustls::version::TLS12]);
@@ -376,7 +377,7 @@ async fn allows_tls12_only_for_external_hosts() {
 async fn classifies_handshake_io_errors() {
     let own = Ca::new("own");
     let trust = trust(&own, &[]);
-    let server = MtlsServer::new(own.cell(SERVICE_A), &trust);
+    let server = MtlsServer::new(svid_cell(&own, SERVICE_A), &trust);
     let config = nova_supervisor::tls::server_config(server.svid, server.verifier, &[]).unwrap();
     let acceptor = tokio_rustls::TlsAcceptor::from(config);
 

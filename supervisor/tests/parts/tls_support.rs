@@ -6,8 +6,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use nova_proto::ids::{PodUid, SpiffeId, TenantId, WorkloadId};
-use nova_supervisor::identity::{CrlSet, IdentityRequest, PeerIdentity, TrustBundles, TrustDomain};
+use nova_identity::{CrlSet, PeerIdentity, TrustBundles, TrustDomain};
+use nova_proto::ids::SpiffeId;
 use nova_supervisor::tls::{
     ExternalRoots, HandshakeError, PeerVerifier, SvidCell, TlsVersions, TrustCell, client_config_for_external,
     client_config_for_workload, peer_identity, server_config,
@@ -24,17 +24,14 @@ pub(crate) const SERVICE_A: &str = "spiffe://nova.test/t/t/w/service-a";
 pub(crate) const PARTNER: &str = "spiffe://partner.example/billing";
 pub(crate) const DAY: Duration = Duration::from_secs(24 * 3600);
 
-pub(crate) fn identity_request(spiffe_id: &str, workload: &str) -> IdentityRequest {
-    IdentityRequest {
-        spiffe_id: id(spiffe_id),
-        workload: WorkloadId::new(workload).unwrap(),
-        tenant: TenantId::new("t").unwrap(),
-        pod_uid: PodUid::new(format!("pod-{workload}")).unwrap(),
-    }
-}
-
 pub(crate) fn id(text: &str) -> SpiffeId {
     SpiffeId::new(text).unwrap()
+}
+
+pub(crate) fn svid_cell(ca: &Ca, spiffe_id: &str) -> Arc<SvidCell> {
+    let cell = SvidCell::empty();
+    cell.replace(ca.svid(spiffe_id));
+    cell
 }
 
 pub(crate) fn trust(own: &Ca, external: &[(&str, &Ca)]) -> Arc<TrustCell> {
@@ -131,7 +128,7 @@ pub(crate) async fn authenticate(
     credential: LeafCert,
 ) -> Result<PeerIdentity, HandshakeError> {
     let trust = Arc::new(TrustCell::from_pointee(bundles));
-    connect(&MtlsServer::new(own.cell(SERVICE_A), &trust), &raw_client(Some(credential))).await.server
+    connect(&MtlsServer::new(svid_cell(own, SERVICE_A), &trust), &raw_client(Some(credential))).await.server
 }
 
 pub(crate) fn dns(name: &str) -> SanType {

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant, SystemTime};
 
 use jsonwebtoken::Algorithm;
 use nova_daemon::component::Component;
+use nova_identity::DevCa;
 use nova_model::ssrf_guard::AddressGuard;
-use nova_supervisor::identity::DevCa;
 use nova_supervisor::jwt::{RefreshTiming, TokenError, TokenIssuers};
 use nova_supervisor_config::{KeySource, ServiceTransport, ServiceUrl, TokenConfig};
 use nova_testkit::pki::LeafCert;

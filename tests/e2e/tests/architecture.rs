@@ -79,29 +79,29 @@ fn confines_unsafe_to_sys_modules() {
 #[test]
 fn only_net_creates_sockets() {
     let constructors = ["TcpStream::connect", "TcpSocket::new", "UdpSocket::bind", "Socket::new(", "TcpListener::bind"];
-    assert_only_in(&crate_sources("supervisor"), &constructors, |source| source.module == "net");
+    assert_only_in(&supervisor_sources(), &constructors, |source| is_in_module(source, "net"));
 }
 
 #[test]
 fn only_dial_connects_upstream() {
-    let sources = crate_sources("supervisor");
+    let sources = supervisor_sources();
     for tokens in [&["outbound::connect", "outbound::{"][..], &["ping::send"]] {
-        assert_only_in(&sources, tokens, |source| source.module == "dial");
+        assert_only_in(&sources, tokens, |source| is_in_module(source, "dial"));
     }
 }
 
 #[test]
 fn only_authz_calls_the_engine() {
-    assert_only_in(&crate_sources("supervisor"), &["Evaluator"], |source| source.module == "authz");
+    assert_only_in(&supervisor_sources(), &["Evaluator"], |source| is_in_module(source, "authz"));
 }
 
 #[test]
 fn confines_grpc_to_control_and_spire() {
-    let sources = crate_sources("supervisor");
-    assert_only_in(&sources, &["nova_proto::control"], |source| source.module == "control");
-    let is_spire = |source: &Source| source.path.contains("/identity/source/spire");
+    let sources = supervisor_sources();
+    assert_only_in(&sources, &["nova_proto::control"], |source| is_in_module(source, "control"));
+    let is_spire = |source: &Source| source.path.starts_with("supervisor/identity/src/source/spire/");
     assert_only_in(&sources, &["spire_api::"], is_spire);
-    assert_only_in(&sources, &["tonic::"], |source| source.module == "control" || is_spire(source));
+    assert_only_in(&sources, &["tonic::"], |source| is_in_module(source, "control") || is_spire(source));
 }
 
 #[test]
@@ -170,6 +170,18 @@ fn reports_cycle_between_directories() {
 
     let found = first_cycle(&sibling_graph(&sources));
     assert_eq!(found.as_deref(), Some("a (B in src/a/x.rs) > b (Y in src/b.rs) > a"));
+}
+
+/// Returns the sources of the supervisor and of the libraries in its directory.
+fn supervisor_sources() -> Vec<Source> {
+    let mut dirs = members();
+    dirs.retain(|dir| dir.split('/').next() == Some("supervisor") && dir != "supervisor/kube");
+    dirs.iter().flat_map(|dir| crate_sources(dir)).collect()
+}
+
+/// Returns whether `source` belongs to a top-level module of the supervisor itself.
+fn is_in_module(source: &Source, module: &str) -> bool {
+    source.path.starts_with("supervisor/src/") && source.module == module
 }
 
 /// Returns the `::`-separated paths in a document's code spans, without the crate name.

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::io::{self, BufReader, Read, Write};
 use std::sync::{Arc, Condvar, Mutex};
 
-use nova_supervisor::identity::IssuedCertificate;
+use nova_identity::IssuedCertificate;
 use nova_testkit::{TIMEOUT, Upstream, header, read_body, read_head, server_config};
 use rustls::{ServerConnection, StreamOwned};
 

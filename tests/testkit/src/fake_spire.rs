@@ -13,13 +13,13 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use nova_identity::{DevCa, IssuedCertificate};
 use nova_proto::delegated_identity::delegated_identity_server::{DelegatedIdentity, DelegatedIdentityServer};
 use nova_proto::delegated_identity::{
     FetchJwtsviDsRequest, FetchJwtsviDsResponse, JwtSvid, Selector, SpiffeId, SubscribeToJwtBundlesRequest,
     SubscribeToJwtBundlesResponse, SubscribeToX509BundlesRequest, SubscribeToX509BundlesResponse,
     SubscribeToX509sviDsRequest, SubscribeToX509sviDsResponse, X509Svid, X509SvidWithKey,
 };
-use nova_supervisor::identity::{DevCa, IssuedCertificate};
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::Stream;
@@ -178,7 +178,7 @@ pub fn ca_der(ca: &DevCa) -> Vec<u8> {
 /// Converts an issued certificate to its protobuf form.
 pub fn svid_message(id: &str, issued: &IssuedCertificate) -> X509SvidWithKey {
     let leaf = issued.chain.first().unwrap();
-    let not_after = nova_supervisor::identity::not_after(leaf).unwrap();
+    let not_after = nova_identity::not_after(leaf).unwrap();
     let expires_at = not_after.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
     X509SvidWithKey {
         x509_svid: Some(X509Svid {

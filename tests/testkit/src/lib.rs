@@ -1,8 +1,9 @@
 //! Fixtures shared by the workspace's tests.
 //!
-//! The base covers waiting, processes, ports, paths and namespaces. The `node` feature adds certificates, bundles,
-//! SPIRE, and a real supervisor with fake guests, clients and upstreams, any of which a test can make hostile. Each
-//! node has its own loopback subnet, so tests can run in parallel.
+//! The base covers waiting, processes, ports, paths and namespaces. The `framing` feature adds request smuggling
+//! attacks, and `identity` adds certificates and a fake SPIRE agent. `node` adds both, and also bundles, SPIRE, and a
+//! real supervisor with fake guests, clients and upstreams, any of which a test can make hostile. Each node has its own
+//! loopback subnet, so tests can run in parallel.
 
 #![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
@@ -34,7 +35,7 @@ mod config;
 pub mod endpoint;
 #[cfg(feature = "node")]
 pub mod fake_agent;
-#[cfg(feature = "node")]
+#[cfg(feature = "identity")]
 pub mod fake_spire;
 #[cfg(feature = "node")]
 mod file_agent;
@@ -58,7 +59,7 @@ mod node;
 mod options;
 #[cfg(feature = "node")]
 pub mod pair;
-#[cfg(feature = "node")]
+#[cfg(feature = "identity")]
 pub mod pki;
 #[cfg(feature = "node")]
 pub mod relay;
@@ -101,10 +102,12 @@ pub use http::{
 #[cfg(feature = "node")]
 pub use node::{
     HTTPS_PORT, Node, POD_A, POD_B, POD_X, RAW_PORT, assert_all_fields, assert_fields, boot_token, decision_input,
-    guest_socket, has_fields, issue_cert, wait_for_cleanup,
+    guest_socket, has_fields, wait_for_cleanup,
 };
 #[cfg(feature = "node")]
 pub use options::{EndpointSource, NodeOptions, RULES};
+#[cfg(feature = "identity")]
+pub use pki::issue_cert;
 #[cfg(feature = "node")]
 pub use upstream::{Upstream, server_config};
 

@@ -10,10 +10,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use nova_engine::data::NodeData;
+use nova_identity::{DevCa, IssuedCertificate};
 use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
 use nova_policy::publish::{self, EngineKind};
-use nova_proto::ids::SpiffeId;
-use nova_supervisor::identity::{DevCa, IssuedCertificate};
 use serde_json::{Value, json};
 
 use crate::audit_log::AuditLog;
@@ -152,7 +151,11 @@ impl Node {
     /// Issues an SVID for `TENANT/NAME`, or for a name in tenant `t`.
     pub fn svid(&self, workload: &str) -> IssuedCertificate {
         let (tenant, name) = workload.split_once('/').unwrap_or(("t", workload));
-        issue_cert(&self.ca, &format!("spiffe://dev.invalid/t/{tenant}/w/{name}"), &format!("{name}.{tenant}.nova"))
+        crate::issue_cert(
+            &self.ca,
+            &format!("spiffe://dev.invalid/t/{tenant}/w/{name}"),
+            &format!("{name}.{tenant}.nova"),
+        )
     }
 
     /// Opens an mTLS connection from `NET.99` to a port of `service-a`.
@@ -462,10 +465,6 @@ pub(crate) fn spawn_supervisor(dir: &Path, net: &str, options: &NodeOptions, ca:
 
     let pid = child.id();
     (child, pid)
-}
-
-pub fn issue_cert(ca: &DevCa, id: &str, dns: &str) -> IssuedCertificate {
-    ca.issue(&SpiffeId::new(id).unwrap(), dns, Duration::from_secs(3600)).unwrap()
 }
 
 pub fn boot_token(pod: &str) -> [u8; 16] {

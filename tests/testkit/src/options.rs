@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use nova_supervisor::identity::DevCa;
+use nova_identity::DevCa;
 use serde_json::{Value, json};
 
 use crate::{SupervisorConfig, yaml_patch};
@@ -172,7 +172,7 @@ impl Default for NodeOptions {
             identity: String::new(),
             sections: String::new(),
             prepare: |_, _| {},
-            log: "warn,nova_supervisor=debug,nova_supervisor::control=warn",
+            log: "warn,nova_identity=debug,nova_supervisor=debug,nova_supervisor::control=warn",
             env: Vec::new(),
             policy: "",
             audit: "",

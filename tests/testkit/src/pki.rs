@@ -1,11 +1,12 @@
 //! Certificates, CRLs and TLS server configurations whose parameters the test controls.
 
+use std::io::Write;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use nova_proto::ids::SpiffeId;
-use nova_supervisor::identity::{DevCa, IssuedCertificate, RootSet, Svid};
-use nova_supervisor::tls::SvidCell;
+use nova_identity::{DevCa, IdentityRequest, IssuedCertificate, RootSet, Svid};
+use nova_proto::ids::{PodUid, SpiffeId, TenantId, WorkloadId};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationList, CertifiedIssuer, DistinguishedName, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber,
@@ -125,12 +126,6 @@ impl Ca {
         Svid::load("test", issued.chain, issued.key.serialized_der(), &SpiffeId::new(spiffe_id).unwrap(), &self.roots())
             .unwrap()
     }
-
-    pub fn cell(&self, spiffe_id: &str) -> Arc<SvidCell> {
-        let cell = SvidCell::empty();
-        cell.replace(self.svid(spiffe_id));
-        cell
-    }
 }
 
 /// A certificate chain and its private key, as PEM.
@@ -176,6 +171,35 @@ impl LeafCert {
     pub fn server_config(&self, alpn: &[&str]) -> Arc<ServerConfig> {
         server_tls_config_with_cert(self.chain.clone(), self.key.serialized_der(), alpn)
     }
+}
+
+/// Returns the request for the SVID of a workload in the tenant `t`.
+pub fn identity_request(spiffe_id: &str, workload: &str) -> IdentityRequest {
+    IdentityRequest {
+        spiffe_id: SpiffeId::new(spiffe_id).unwrap(),
+        workload: WorkloadId::new(workload).unwrap(),
+        tenant: TenantId::new("t").unwrap(),
+        pod_uid: PodUid::new(format!("pod-{workload}")).unwrap(),
+    }
+}
+
+/// Like [`identity_request`], in the trust domain of the dev CA.
+pub fn dev_request(workload: &str) -> IdentityRequest {
+    identity_request(&format!("spiffe://dev.invalid/t/t/w/{workload}"), workload)
+}
+
+/// Returns the read end of a pipe that another thread fills with `text`, like a descriptor inherited from a parent
+/// process.
+pub fn pipe_with(text: &str) -> OwnedFd {
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    let text = text.to_owned();
+    // The reader closes early on oversized input.
+    std::thread::spawn(move || drop(writer.write_all(text.as_bytes())));
+    reader.into()
+}
+
+pub fn issue_cert(ca: &DevCa, id: &str, dns: &str) -> IssuedCertificate {
+    ca.issue(&SpiffeId::new(id).unwrap(), dns, Duration::from_secs(3600)).unwrap()
 }
 
 /// Returns an rcgen issuer with the name and key of `ca`.

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nova_supervisor::identity::{CertUsage, RootSet, TrustBundles, TrustDomain, identify};
+use nova_identity::{CertUsage, RootSet, TrustBundles, TrustDomain, identify};
 use rustls::ClientConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};

@@ -5,8 +5,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use nova_identity::{DevCa, IssuedCertificate};
 use nova_proto::ids::SpiffeId;
-use nova_supervisor::identity::{DevCa, IssuedCertificate};
 
 use crate::pki::PemIdentity;
 use crate::{NodeOptions, issue_cert};

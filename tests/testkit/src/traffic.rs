@@ -4,7 +4,7 @@ use std::io;
 use std::net::TcpStream;
 use std::sync::Arc;
 
-use nova_supervisor::identity::IssuedCertificate;
+use nova_identity::IssuedCertificate;
 use rustls::ServerConfig;
 
 use crate::tls_upstream::{TlsUpstream, server_tls_config};

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
-use nova_supervisor::identity::IssuedCertificate;
+use nova_identity::IssuedCertificate;
 use serde_json::{Value, json};
 
 use crate::programs::{self, KillOnDrop};

@@ -5,12 +5,12 @@ use std::future::pending;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
+use nova_identity::Subscription;
 use nova_proto::phase::PhaseReason;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 use crate::control::state_machine::{DesiredState, Event, StopMode, SvidStatus};
-use crate::identity::Subscription;
 
 pub(super) struct EventSources {
     /// `None` once the control service has exited.
@@ -101,9 +101,9 @@ async fn timer(deadline: Option<Instant>) {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
+    use nova_identity::SvidState;
 
     use super::*;
-    use crate::identity::SvidState;
 
     #[test]
     fn closed_svid_source_stays_pending() {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use nova_identity::{IdentityRequest, Subscription, SvidState};
 use nova_model::Port;
 use nova_proto::phase::PhaseReason;
 use tokio::sync::watch;
@@ -27,7 +28,6 @@ use super::state_machine::{Action, Conditions, DesiredState, EndpointStateMachin
 use super::update::EndpointKey;
 use crate::endpoint::Endpoint;
 use crate::endpoint::port::listening_ports;
-use crate::identity::{IdentityRequest, Subscription, SvidState};
 use crate::net::routes::RouteError;
 
 pub(super) struct EndpointTask {

@@ -26,6 +26,7 @@ use nova_daemon::component::Component;
 use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::{FileVersions, versions};
 use nova_daemon::secrets;
+use nova_identity::IdentitySource;
 use nova_model::Workload;
 use nova_proto::admin::{Problem, ProblemCode};
 use nova_proto::ids::{TenantId, WorkloadId};
@@ -34,7 +35,6 @@ use tokio::sync::Notify;
 
 use super::{Credential, CredentialSource, UnavailableReason};
 use crate::endpoint::table::EndpointTable;
-use crate::identity::IdentitySource;
 
 pub(super) struct VaultSource {
     config: VaultConfig,

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use nova_daemon::file_watch::POLL_INTERVAL;
+use nova_identity::IdentitySource;
 
 use super::client::{VaultClient, VaultError};
 use super::schedule::{RefreshRound, RefreshSchedule};
@@ -13,7 +14,6 @@ use super::session::VaultSession;
 use super::{Cache, CacheEntry, CacheKey, VaultSource};
 use crate::credentials::{Credential, CredentialValue};
 use crate::endpoint::table::EndpointTable;
-use crate::identity::IdentitySource;
 
 /// Enough to refresh a full node from a distant store within a second or two.
 const MAX_CONCURRENT_REQUESTS: usize = 16;
@@ -184,11 +184,11 @@ impl Cache {
 
 #[cfg(test)]
 mod tests {
+    use nova_identity::{DevCa, DevSource};
     use nova_proto::ids::{TenantId, WorkloadId};
 
     use super::super::fake;
     use super::*;
-    use crate::identity::{DevCa, DevSource};
 
     fn key(name: &str) -> CacheKey {
         CacheKey { tenant: TenantId::new("t").unwrap(), workload: WorkloadId::new("x").unwrap(), name: name.to_owned() }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::{HeaderValue, Method, StatusCode};
 use nova_daemon::error_chain;
+use nova_identity::{IdentitySource, read_secret};
 use nova_supervisor_config::VaultLogin;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -15,7 +16,6 @@ use zeroize::Zeroizing;
 use super::client::{ErrorResponse, VaultClient, VaultError};
 use crate::credentials::encode::secret_header;
 use crate::credentials::value::wiped;
-use crate::identity::{IdentitySource, read_secret};
 
 /// Renewing more often would only load the store.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(1);

@@ -25,6 +25,7 @@ use nova_daemon::component::{Component, ReloadError};
 use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch;
 use nova_engine::data::EgressTarget;
+use nova_identity::{IdentityError, RootSet};
 use nova_model::host::{Host, HostKind};
 use nova_supervisor_config::{EgressConfig, ProxyBypass, ProxyConfig, ProxyUrl};
 use rustls::ClientConfig;
@@ -33,7 +34,6 @@ use super::resolve::{CheckedAddrs, MAX_DIAL_ADDRESSES, SourceAddrs};
 use super::service::any_address;
 use super::{Dialer, UpstreamDialError};
 use crate::endpoint::Endpoint;
-use crate::identity::{IdentityError, RootSet};
 use crate::net::addressing::Addressing;
 use crate::tls::{ALPN_HTTP1, ExternalRoots, TlsVersions, client_config_for_external};
 
@@ -252,7 +252,7 @@ impl ProxyFiles {
         let login = match &config.credential {
             None => None,
             Some(path) => {
-                let text = crate::identity::read_secret(path).map_err(file_error)?;
+                let text = nova_identity::read_secret(path).map_err(file_error)?;
                 let login = ProxyLogin::parse(&text);
                 Some(login.ok_or_else(|| ParentProxyError::Login { name: name(), path: path.clone() })?)
             }

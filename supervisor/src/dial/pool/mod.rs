@@ -22,6 +22,7 @@ use foldhash::fast::RandomState;
 use futures_util::future::poll_immediate;
 use nova_audit::Reason;
 use nova_framing::MessageLimits;
+use nova_identity::not_after;
 use nova_proto::ids::PodUid;
 use tokio::sync::Semaphore;
 
@@ -39,7 +40,6 @@ use crate::audit::Entry;
 use crate::authz::Permit;
 use crate::conn::body::ReturnToPool;
 use crate::endpoint::quota::{Lease, UpstreamQuota};
-use crate::identity::not_after;
 use crate::limits::circuit_breaker::Destination;
 use crate::limits::dial_queue::{Holder, Ticket};
 use crate::limits::memory;

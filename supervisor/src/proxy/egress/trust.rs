@@ -12,6 +12,7 @@ use std::time::{Duration, SystemTime};
 use nova_audit::Reason;
 use nova_engine::data::pod_subject;
 use nova_engine::engine::Policy;
+use nova_identity::{PodCa, TrustSnapshot};
 use nova_proto::trust::{self, INSTALLED, NOT_INSTALLED};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
@@ -20,7 +21,6 @@ use super::{Egress, GuestConnection};
 use crate::cause::log_cause;
 use crate::conn::Accepted;
 use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
-use crate::identity::{PodCa, TrustSnapshot};
 use crate::net::stream::{Stream, write_and_flush};
 
 /// Write timeout. A guest that does not read the update in time reconnects.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use nova_audit::Reason;
 use nova_daemon::guest::GuestStream;
+use nova_identity::common_name;
 use rustls::ProtocolVersion;
 
 use super::Ingress;
@@ -15,7 +16,6 @@ use crate::authz::{Permit, until_revoked};
 use crate::cause::log_cause;
 use crate::conn::{Caller, CloseWatcher, Identified};
 use crate::endpoint::port::OpenPort;
-use crate::identity::common_name;
 use crate::limits::dial_queue::Ticket;
 use crate::limits::flow::Flow;
 use crate::limits::links::LinkPermit;

@@ -281,12 +281,12 @@ async fn run_evictable<T>(
 
 #[cfg(test)]
 mod tests {
+    use nova_identity::{TrustBundles, TrustDomain};
     use nova_model::{HealthCheck, Mode, PortTarget, PortTls};
     use nova_proto::ids::PortName;
 
     use super::*;
     use crate::endpoint::table::tests::endpoint;
-    use crate::identity::{TrustBundles, TrustDomain};
     use crate::tls::TrustCell;
 
     fn port(mode: Mode) -> Port {

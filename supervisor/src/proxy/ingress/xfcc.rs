@@ -1,9 +1,9 @@
 //! The `X-Forwarded-Client-Cert` header, in Envoy's format, which gives the app the caller's identity.
 
 use http::HeaderValue;
+use nova_identity::PeerIdentity;
 
 use crate::conn::Identified;
-use crate::identity::PeerIdentity;
 
 /// Maximum header length in bytes. Servers commonly allow 8 KiB per line or for the whole header section, and the
 /// caller's own headers also need room.
@@ -50,11 +50,11 @@ mod tests {
     use std::sync::Arc;
     use std::time::SystemTime;
 
+    use nova_identity::CertificateNames;
     use nova_model::host::Host;
     use rustls::pki_types::UnixTime;
 
     use super::*;
-    use crate::identity::CertificateNames;
 
     fn peer(names: CertificateNames) -> PeerIdentity {
         PeerIdentity {

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use nova_supervisor::identity::IssuedCertificate;
+use nova_identity::IssuedCertificate;
 use nova_testkit::{HTTPS_PORT, RAW_PORT, assert_fields, dial, has_fields, issue_cert};
 
 use super::support::{Fixture, HOST, ORDER_REQUEST, get, get_order, read_until_closed};

@@ -2,7 +2,7 @@
 
 use std::io::{ErrorKind, Read, Write};
 
-use nova_supervisor::identity::IssuedCertificate;
+use nova_identity::IssuedCertificate;
 pub(crate) use nova_testkit::smuggling::SMUGGLED;
 use nova_testkit::{
     AppLog, GuestStream, HTTPS_PORT, HttpResponse, Node, NodeOptions, POD_A, TlsClient, read_request,

@@ -3,7 +3,7 @@
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
-use nova_supervisor::identity::DevCa;
+use nova_identity::DevCa;
 use nova_testkit::pki::Ca;
 use nova_testkit::{
     GuestStream, HttpResponse, Node, NodeOptions, POD_X, Upstream, boot_token, issue_cert, read_response,

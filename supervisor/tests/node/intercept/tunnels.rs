@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::sync::Arc;
 
-use nova_supervisor::identity::DevCa;
+use nova_identity::DevCa;
 use nova_testkit::{
     HTTPS_PORT, Node, NodeOptions, POD_A, POD_B, POD_X, Upstream, assert_fields, boot_token, has_fields, header,
     issue_cert, read_response, read_response_with, wait_until, yaml_patch,

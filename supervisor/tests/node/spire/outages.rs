@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use nova_supervisor::identity::not_after;
+use nova_identity::not_after;
 use nova_testkit::{wait_until, wait_until_within};
 
 use super::support::{LONG_TTL, SHORT_TTL, call, connect, get_status, start_with_spire};

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use nova_supervisor::identity::TrustBundles;
+use nova_identity::TrustBundles;
 use nova_testkit::spire::verify_server;
 use nova_testkit::{Node, POD_X, TlsClient};
 use rustls::ClientConfig;

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use nova_supervisor::identity::DevCa;
+use nova_identity::DevCa;
 use nova_testkit::namespaces::ip;
 use nova_testkit::programs::{KillOnDrop, combined_output, go_clients, try_run};
 use nova_testkit::{SupervisorConfig, issue_cert, svids, wait_for, wait_until, workspace_binary};
