@@ -9,6 +9,7 @@ use nova_daemon::admin::to_json;
 use nova_daemon::audit;
 use nova_daemon::component::ComponentRegistry;
 use nova_profile::OUTAGE_REASONS;
+use nova_profile::store::AppIdentity;
 use nova_proto::admin::syscalls::{ActiveProfile, EndpointProfile, ReadyView, Request};
 use nova_proto::admin::{AdminError, ErrorCode};
 use serde::{Deserialize, Serialize};
@@ -16,7 +17,6 @@ use serde_json::Value;
 
 use crate::decider::SyscallDecider;
 use crate::denials::DenialTotal;
-use crate::endpoints::AppIdentity;
 use crate::event::{AuditEvent, SyscallOutcome};
 use crate::guests::{GuestHandler, GuestRegistry};
 

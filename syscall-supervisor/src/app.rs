@@ -17,15 +17,15 @@ use nova_daemon::privileges::{self, CapabilitySet};
 use nova_daemon::process::ShutdownSignal;
 use nova_daemon::sandbox::{self, Confinement, Sandbox};
 use nova_daemon::watchdog;
+use nova_profile::store::ProfileStore;
 use nova_proto::admin::Problem;
+use nova_syscall_config::Config;
 use serde::Serialize;
 
 use crate::admin::AdminState;
-use crate::config::Config;
 use crate::decider::SyscallDecider;
 use crate::endpoints;
 use crate::guests::GuestRegistry;
-use crate::profiles::ProfileStore;
 
 /// A fatal error during startup or shutdown.
 #[derive(Debug, thiserror::Error)]

@@ -9,8 +9,8 @@ use nova_daemon::error_chain::format_error_chain;
 use nova_daemon::logging;
 use nova_daemon::terminal::{self, CliError, EXIT_CODES};
 use nova_proto::admin::syscalls::Request;
+use nova_syscall_config::Config;
 
-use crate::config::Config;
 use crate::{app, tables};
 
 /// Default admin socket path, next to that of the network supervisor.

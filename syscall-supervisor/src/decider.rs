@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_daemon::audit::AuditLog;
+use nova_profile::store::{AppIdentity, ProfileStore};
 use nova_profile::{Arch, SyscallDecision, SyscallReason};
 use nova_proto::syscalls::{LaunchPlan, PendingCall};
 
 use crate::approval::ApprovalQueue;
-use crate::endpoints::{AppIdentity, Endpoint};
+use crate::endpoints::Endpoint;
 use crate::event::{AuditEvent, SyscallOutcome, Verdict};
-use crate::profiles::ProfileStore;
 
 /// The errno for denials that do not come from a profile.
 const EPERM: u16 = 1;

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::SystemTime;
 
+use nova_profile::store::AppIdentity;
 use nova_proto::ids::WorkloadKey;
 
-use crate::endpoints::AppIdentity;
 use crate::event::{AuditEvent, Verdict};
 use crate::journal::{EventStats, Journal};
 

@@ -6,8 +6,8 @@ use std::path::Path;
 
 use nova_daemon::{file_watch, report};
 use nova_model::{Backend, Guest, Placement};
-use nova_proto::ids::{ImageDigest, PodUid, TenantId, WorkloadId, WorkloadKey};
-use serde::{Deserialize, Serialize};
+use nova_profile::store::AppIdentity;
+use nova_proto::ids::{ImageDigest, PodUid, WorkloadId};
 
 /// Maximum file size, enough for more than 20,000 endpoints.
 const MAX_FILE_BYTES: u64 = 64 * 1024 * 1024;
@@ -21,33 +21,6 @@ pub(crate) enum EndpointsError {
     Invalid(#[from] report::Report),
     #[error("{file}: endpoint {workload}: missing the guest's backend or boot_token; set both")]
     IncompleteGuest { file: String, workload: WorkloadId },
-}
-
-/// The app that a profile applies to, as identified in audit records.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AppIdentity {
-    /// The tenant that owns the workload.
-    pub tenant: TenantId,
-    /// The workload's ID.
-    pub workload: WorkloadId,
-    /// The image digest. If the endpoints file omits it, no profile matches.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub image: Option<ImageDigest>,
-}
-
-impl AppIdentity {
-    /// Returns the same workload with `image`, if that is set.
-    pub(crate) fn with_image(&self, image: Option<ImageDigest>) -> Self {
-        Self {
-            tenant: self.tenant.clone(),
-            workload: self.workload.clone(),
-            image: image.or_else(|| self.image.clone()),
-        }
-    }
-
-    pub(crate) fn key(&self) -> WorkloadKey {
-        WorkloadKey { tenant: self.tenant.clone(), name: self.workload.clone() }
-    }
 }
 
 /// The parts of an endpoint that this daemon needs.

@@ -12,12 +12,13 @@ use std::time::{Duration, Instant, SystemTime};
 
 use nova_daemon::audit::{AuditLog, RecordBuffer};
 use nova_daemon::token_bucket::TokenBucket;
+use nova_profile::store::AppIdentity;
 use nova_proto::ids::ImageDigest;
 use nova_proto::syscalls::PendingCall;
 use serde::Serialize;
 
 use crate::decider::{denial, reason};
-use crate::endpoints::{AppIdentity, Endpoint};
+use crate::endpoints::Endpoint;
 use crate::event::{self, AuditEvent, SyscallOutcome, Verdict};
 
 /// Each distinct event is written at most once per interval, with a repeat count.

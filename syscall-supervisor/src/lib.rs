@@ -6,14 +6,11 @@
 //!       <---- verdicts -----   |
 //!                              '--> journal --> audit log
 //! ```
-//!
-//! Node agents use [`Config`] and `profiles` to avoid starting an app that this daemon would reject.
 
 mod admin;
 mod app;
 mod approval;
 mod cli;
-mod config;
 mod counters;
 mod decider;
 mod denials;
@@ -21,11 +18,7 @@ mod endpoints;
 mod event;
 mod guests;
 mod journal;
-mod profiles;
 mod recording;
 mod tables;
 
 pub use cli::run;
-pub use config::{Config, ProfileConfig};
-pub use endpoints::AppIdentity;
-pub use profiles::{ProfileStore, ProfileStoreError};

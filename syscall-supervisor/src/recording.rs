@@ -10,11 +10,12 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use nova_profile::store::AppIdentity;
 use nova_proto::syscalls::{ExecTarget, PendingCall};
 use serde::Serialize;
 
 use crate::decider::{denial, reason};
-use crate::endpoints::{AppIdentity, Endpoint};
+use crate::endpoints::Endpoint;
 use crate::event::{AuditEvent, SyscallOutcome};
 use crate::journal::EventKey;
 

@@ -25,6 +25,8 @@ mod printable;
 mod propose;
 mod seccomp;
 mod signed;
+#[cfg(feature = "store")]
+pub mod store;
 mod tables;
 #[cfg(test)]
 mod tests;

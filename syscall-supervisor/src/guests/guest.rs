@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use nova_daemon::guest::{self, GuestSocket, GuestStream, ReceiveHelloError};
 use nova_daemon::token_bucket::TokenBucket;
 use nova_daemon::unix::UnixStream;
+use nova_profile::store::AppIdentity;
 use nova_proto::hello::HelloKind;
 use nova_proto::syscalls::{
     HEADER_LEN, LOADER_SUPPORTED, MalformedMessageError, PendingCall, SyscallRequest, SyscallResponse, parse_header,
@@ -23,7 +24,7 @@ use tracing::{Instrument, Span};
 
 use crate::counters::SyscallCounters;
 use crate::decider::{LaunchError, SyscallDecider, denial, reason};
-use crate::endpoints::{AppIdentity, Endpoint};
+use crate::endpoints::Endpoint;
 use crate::event::SyscallOutcome;
 use crate::journal::{EventKey, Journal};
 use crate::recording::Recording;

@@ -21,11 +21,11 @@ use nova_daemon::pressure::{AcceptBackoff, AcceptPressure};
 use nova_model::Backend;
 use nova_proto::admin::Problem;
 use nova_proto::ids::{PodUid, WorkloadId};
+use nova_syscall_config::Config;
 use tokio::sync::{mpsc, watch};
 use tokio::task::AbortHandle;
 
 pub(crate) use self::guest::GuestHandler;
-use crate::config::Config;
 use crate::counters::SyscallCounters;
 use crate::decider::{self, SyscallDecider, reason};
 use crate::denials::DenialTotals;

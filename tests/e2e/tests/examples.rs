@@ -310,7 +310,7 @@ fn documents_syscall_keys_and_reasons() {
     let reference = read("docs/reference/syscalls.md");
     let scrape =
         |file: &str, prefixes: &[&str]| literals_after(read(file).split("#[cfg(test)]").next().unwrap(), prefixes);
-    let mut names = scrape("syscall-supervisor/src/config.rs", &[".optional(\"", ".required(\"", "file(\""]);
+    let mut names = scrape("syscall-supervisor/config/src/lib.rs", &[".optional(\"", ".required(\"", "file(\""]);
     names.extend(scrape("syscall-supervisor/src/decider.rs", &["&str = \""]));
     names.extend(variant_labels::<SyscallReason>());
     assert!(names.len() > 25, "too few names found in the source: {names:?}");

@@ -17,8 +17,9 @@ use std::sync::Mutex;
 use nova_daemon::files::{self, Durability, FileMode, ReplaceOptions, parent_dir};
 use nova_daemon::report::Report;
 use nova_model::{Backend, Endpoint, Workload};
+use nova_profile::store::AppIdentity;
 use nova_proto::ids::{ImageDigest, WorkloadId};
-use nova_syscall_supervisor::{AppIdentity, Config};
+use nova_syscall_config::Config;
 use serde_json::{Value, json};
 
 pub(crate) use self::containers::check_selection;

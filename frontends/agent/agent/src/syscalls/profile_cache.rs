@@ -4,7 +4,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 use nova_daemon::file_watch::{self, FileVersions};
-use nova_syscall_supervisor::{Config, ProfileStore};
+use nova_profile::store::ProfileStore;
+use nova_syscall_config::Config;
 
 use crate::lock;
 

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 
 use nova_bundle::{BundleError, KeyError};
 use nova_daemon::file_watch::ReadError;
-use nova_profile::ProfileError;
+
+use crate::ProfileError;
 
 /// An error refreshing the profile store.
 #[derive(Debug, thiserror::Error)]

@@ -6,6 +6,7 @@ use std::time::Duration;
 use nova_daemon::audit::LogLimits;
 use nova_daemon::config::{self, Document, SandboxConfig, value};
 use nova_daemon::report::Report;
+use nova_profile::store::ProfileConfig;
 use nova_proto::link::{MIN_GUEST_PORT, SYSCALL_PORT};
 
 /// Default audit log quota per guest, in bytes per hour.
@@ -21,59 +22,46 @@ pub struct Config {
     /// Directory for the recordings of single pods. If `None`, no pod can ask to be recorded.
     pub recordings: Option<PathBuf>,
     /// How long a syscall outside the profile waits for operator approval. `None` denies it immediately.
-    pub(crate) hold: Option<Duration>,
+    pub hold: Option<Duration>,
     /// The UID and GID to switch to after startup. Requires starting as root.
     pub run_as: Option<(u32, u32)>,
     /// `[files] poll_interval`.
-    pub(crate) file_poll_interval: Option<Duration>,
+    pub file_poll_interval: Option<Duration>,
     /// Path of the endpoints file.
     pub endpoints: PathBuf,
     /// The location of profiles and their verification keys.
     pub profiles: ProfileConfig,
-    pub(crate) guests: GuestConfig,
-    pub(crate) audit: AuditConfig,
+    pub guests: GuestConfig,
+    pub audit: AuditConfig,
     /// Path of the admin socket.
     pub socket: PathBuf,
     /// `None` disables the metrics server.
-    pub(crate) metrics: Option<config::MetricsConfig>,
+    pub metrics: Option<config::MetricsConfig>,
     /// Exceptions to the sandbox.
-    pub(crate) sandbox: SandboxConfig,
-}
-
-/// The `[profiles]` section.
-#[derive(Debug, Clone)]
-pub struct ProfileConfig {
-    /// Directory of signed profiles.
-    pub dir: PathBuf,
-    /// Public keys that verify profiles and bundles.
-    pub(crate) keys: PathBuf,
-    /// The node's policy bundle, or a directory of bundles. The newest supplies the revocation list.
-    pub(crate) bundle: Option<PathBuf>,
-    /// File that persists the highest serials across restarts. `None` disables persistence.
-    pub serials: Option<PathBuf>,
+    pub sandbox: SandboxConfig,
 }
 
 /// The `[guests]` section.
 #[derive(Debug, Clone)]
-pub(crate) struct GuestConfig {
+pub struct GuestConfig {
     /// Parent of the per-pod directories that hold hybrid vsock sockets.
-    pub(crate) root: PathBuf,
+    pub root: PathBuf,
     /// Whether to listen on `AF_VSOCK`.
-    pub(crate) vsock: bool,
+    pub vsock: bool,
     /// The vsock port that guests connect to.
-    pub(crate) port: u32,
+    pub port: u32,
 }
 
 /// The `[audit]` section.
 #[derive(Debug, Clone)]
-pub(crate) struct AuditConfig {
+pub struct AuditConfig {
     /// Path of the audit log, in JSON Lines format.
-    pub(crate) file: PathBuf,
+    pub file: PathBuf,
     /// Whether syscalls are denied while the log is unwritable. Defaults to `true`.
-    pub(crate) required: bool,
+    pub required: bool,
     /// Audit log quota per guest.
-    pub(crate) bytes_per_hour: u64,
-    pub(crate) limits: LogLimits,
+    pub bytes_per_hour: u64,
+    pub limits: LogLimits,
 }
 
 impl Config {

@@ -5,7 +5,11 @@
 //!
 //! If a file becomes invalid, its last valid contents stay in effect. If it is removed, the profile is deactivated and
 //! no older one replaces it.
+//!
+//! The syscall supervisor decides from this store. Node agents read the same files through it, so that they do not
+//! start an app that the supervisor would deny.
 
+mod app;
 mod directory;
 mod error;
 mod revoked;
@@ -22,32 +26,46 @@ use nova_daemon::component::Component;
 use nova_daemon::error_chain::{BoxError, MultiError};
 use nova_daemon::file_watch::{self, FileVersions};
 use nova_daemon::metrics::MetricsSnapshot;
-use nova_profile::Profile;
 use nova_proto::admin::Problem;
 use nova_proto::ids::ImageDigest;
 
+pub use self::app::AppIdentity;
 use self::directory::ProfileDirectory;
 use self::error::KeysError;
 pub use self::error::ProfileStoreError;
 use self::revoked::RevocationList;
-use crate::config::ProfileConfig;
-use crate::endpoints::AppIdentity;
+use crate::Profile;
 
 /// Maximum size of the keys file, in bytes.
 const MAX_KEYS_BYTES: u64 = 1024 * 1024;
 
+/// The files of a [`ProfileStore`], from the `[profiles]` section of `syscalls.toml`.
+#[derive(Debug, Clone)]
+pub struct ProfileConfig {
+    /// Directory of signed profiles.
+    pub dir: PathBuf,
+    /// Public keys that verify profiles and bundles.
+    pub keys: PathBuf,
+    /// The node's policy bundle, or a directory of bundles. The newest supplies the revocation list.
+    pub bundle: Option<PathBuf>,
+    /// File that persists the highest serials across restarts. `None` disables persistence.
+    pub serials: Option<PathBuf>,
+}
+
 /// A profile with a verified signature.
-pub(crate) struct ApprovedProfile {
-    pub(crate) profile: Profile,
+pub struct ApprovedProfile {
+    /// The signed contents.
+    pub profile: Profile,
     /// The profile's SHA-256 hash.
-    pub(crate) sha256: Arc<str>,
-    pub(crate) path: PathBuf,
+    pub sha256: Arc<str>,
+    /// The file that it was read from.
+    pub path: PathBuf,
     /// The approvers, for display.
-    pub(crate) approvals: Vec<String>,
+    pub approvals: Vec<String>,
     /// Hashes of the earlier profiles whose approvals this one inherits.
-    pub(crate) ancestors: Vec<String>,
+    ancestors: Vec<String>,
     /// When this process first loaded it.
-    pub(crate) loaded_at: SystemTime,
+    pub loaded_at: SystemTime,
 }
 
 impl ApprovedProfile {
@@ -84,13 +102,13 @@ impl ProfileStore {
     }
 
     /// Returns the active profile for `app`.
-    pub(crate) fn get(&self, app: &AppIdentity) -> Option<Arc<ApprovedProfile>> {
+    pub fn get(&self, app: &AppIdentity) -> Option<Arc<ApprovedProfile>> {
         let subject = subject(app.tenant.as_str(), app.workload.as_str(), app.image.as_ref()?.as_str());
         self.active.load().get(&subject).cloned()
     }
 
     /// Returns the images for which the app's workload has an active profile, in order.
-    pub(crate) fn images(&self, app: &AppIdentity) -> BTreeSet<ImageDigest> {
+    pub fn images(&self, app: &AppIdentity) -> BTreeSet<ImageDigest> {
         let active = self.active.load();
         let profiles = active.values().map(|approved| &approved.profile);
         let own = profiles.filter(|profile| profile.tenant == app.tenant && profile.workload == app.workload);
@@ -98,7 +116,7 @@ impl ProfileStore {
     }
 
     /// Returns the path of the app's newest profile, active or not, and the serial that its successor must use.
-    pub(crate) fn newest(&self, app: &AppIdentity) -> (Option<PathBuf>, u64) {
+    pub fn newest(&self, app: &AppIdentity) -> (Option<PathBuf>, u64) {
         let image = app.image.as_ref().map(ImageDigest::as_str).unwrap_or_default();
         self.dir().newest(&subject(app.tenant.as_str(), app.workload.as_str(), image))
     }
@@ -109,7 +127,7 @@ impl ProfileStore {
     }
 
     /// Like [`ProfileStore::refresh`], but also persists the serials. Only the daemon may call this.
-    pub(crate) fn refresh_and_persist(&self) -> Vec<ProfileStoreError> {
+    pub fn refresh_and_persist(&self) -> Vec<ProfileStoreError> {
         let mut diagnostics = self.refresh();
         diagnostics.extend(self.dir().save().err());
         diagnostics
@@ -137,7 +155,7 @@ impl ProfileStore {
     }
 
     /// Returns a warning for each newest profile that is rolled back or revoked.
-    pub(crate) fn ignored(&self) -> Vec<String> {
+    pub fn ignored(&self) -> Vec<String> {
         self.ignored.load().to_vec()
     }
 

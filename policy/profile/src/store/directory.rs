@@ -7,12 +7,12 @@ use std::time::SystemTime;
 
 use nova_bundle::VerifyKeys;
 use nova_daemon::file_watch::{self, Fingerprint};
-use nova_profile::VerifiedProfile;
 
 use super::error::ProfileStoreError;
 use super::revoked::RevocationList;
 use super::serials::SerialStore;
 use super::{ActiveProfiles, ApprovedProfile};
+use crate::VerifiedProfile;
 
 /// Maximum size of a profile, in bytes.
 const MAX_PROFILE_BYTES: u64 = 1024 * 1024;
@@ -170,6 +170,6 @@ fn load_profile(path: &Path, keys: &VerifyKeys) -> Result<ApprovedProfile, Profi
     let bytes = file_watch::read(path, MAX_PROFILE_BYTES)?;
     let path = path.to_owned();
     let VerifiedProfile { profile, sha256, approvals, ancestors } =
-        nova_profile::verify(&bytes, keys).map_err(|error| ProfileStoreError::Invalid(path.clone(), error))?;
+        crate::verify(&bytes, keys).map_err(|error| ProfileStoreError::Invalid(path.clone(), error))?;
     Ok(ApprovedProfile { profile, sha256: sha256.into(), path, approvals, ancestors, loaded_at: SystemTime::now() })
 }
