@@ -24,7 +24,6 @@ pub mod hello;
 pub mod icmp;
 pub mod ids;
 pub mod link;
-pub mod local;
 pub mod phase;
 pub mod push;
 pub mod serial;

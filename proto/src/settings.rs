@@ -25,6 +25,8 @@ pub const SAFE_CAPABILITIES: [&str; 12] = [
 pub const ALL_CAPABILITIES: &str = "ALL";
 /// The default of `fs.nr_open`. Some programs allocate memory for, or close, every possible descriptor.
 pub const MAX_OPEN_FILES: u64 = 1 << 20;
+/// The name of the host's loopback address, as under Docker. A second name would lead around the rules for the first.
+pub const HOST_ALIAS: &str = "host.docker.internal";
 
 /// Prefixes of the sysctls of an IPC namespace.
 const IPC_SYSCTLS: [&str; 4] = ["kernel.msg", "kernel.sem", "kernel.shm", "fs.mqueue."];
@@ -125,7 +127,7 @@ impl SysctlKind {
 pub struct ExtraHost {
     /// The host name.
     pub name: String,
-    /// Its address. `None` is Docker's `host-gateway`, and leads to [`HOST_ALIAS`](crate::local::HOST_ALIAS).
+    /// Its address. `None` is Docker's `host-gateway`, and leads to [`HOST_ALIAS`].
     pub address: Option<IpAddr>,
 }
 

@@ -7,7 +7,7 @@ use nova_agent::admin::AdminRequest;
 use nova_agent::guest::{KvmError, check_kvm};
 use nova_local::home::Home;
 use nova_local::{admin, host};
-use nova_proto::local::Workload;
+use nova_local_api::Workload;
 use nova_proto::spec::Runtime;
 
 use crate::{node, output};

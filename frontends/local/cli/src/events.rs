@@ -4,7 +4,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::bail;
 use nova_local::home::Home;
-use nova_proto::local::{Event, EventKind, Watch};
+use nova_local_api::{Event, EventKind, Watch};
 
 use crate::node;
 use crate::ps::FilterArgs;

@@ -5,7 +5,7 @@ use std::thread;
 use anyhow::{Context, bail, ensure};
 use nova_local::home::Home;
 use nova_local::{disk, offline, records, volume};
-use nova_proto::local::{
+use nova_local_api::{
     Error, ErrorCode, Inspect, LabelSelector, List, Remove, Restart, Signal, Start, State, Stop, Wait, WaitCondition,
     Workload, WorkloadInfo, WorkloadStatus,
 };
@@ -233,7 +233,7 @@ fn rm_one(home: &Home, workload: &Workload, args: &RmArgs) -> anyhow::Result<()>
         Err(error) if is_disk_full(home, &error) => {
             let may_be_running = matches!(offline::status(home, workload).state, State::Failed { .. });
             ensure!(args.force || !may_be_running, "{} may be running: use --force", workload.name);
-            offline::remove(home, workload, &call)?;
+            nova_local_node::offline::remove(home, workload, &call)?;
         }
         Err(error) => return Err(error.into()),
     }

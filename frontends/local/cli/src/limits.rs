@@ -2,11 +2,12 @@
 
 use anyhow::bail;
 use nova_agent::guest::resource_limits;
-use nova_local::file_limit::FileLimit;
 use nova_local::home::Home;
-use nova_local::{config, pid_file, unit};
+use nova_local::host::file_limit::FileLimit;
+use nova_local::host::unit;
+use nova_local::{pid_file, pod};
+use nova_local_api::Workload;
 use nova_model::spec::Validator;
-use nova_proto::local::Workload;
 use nova_proto::spec::Runtime;
 
 use crate::node;
@@ -33,14 +34,14 @@ fn check_cgroup(home: &Home, workload: &Workload) -> anyhow::Result<()> {
         return Ok(());
     }
 
-    let placement = Validator::new(config::TRUST_DOMAIN).validate(config::trial_pod(workload))?;
+    let placement = Validator::new(pod::TRUST_DOMAIN).validate(pod::trial_pod(workload))?;
     let Some(launch) = &placement.launch.and_then(|launch| launch.image) else { return Ok(()) };
     if resource_limits(launch, workload.runtime(), None).is_ok() {
         return Ok(());
     }
 
     node::client(home).ensure_running()?;
-    let cgroup = pid_file::read(home.dir()).and_then(|pid| unit::container_cgroup(home, pid));
+    let cgroup = pid_file::read(home.dir()).and_then(|pid| unit::container_cgroup(home.dir(), pid));
     if let Err(error) = resource_limits(launch, workload.runtime(), cgroup.as_deref()) {
         bail!("{}: {error}: remove the limit, use a microVM, or run `nova doctor` for the cause", workload.name);
     }

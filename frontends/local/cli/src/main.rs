@@ -4,7 +4,7 @@
 //! flags or Compose file --> workload --API--> nova node --> supervisors and guests
 //! ```
 //!
-//! Commands parse their input, call the node and print. The node itself is in [`nova_local`].
+//! Commands parse their input, call the node and print. The node itself is in [`nova_local_node`].
 
 mod build;
 mod compose;

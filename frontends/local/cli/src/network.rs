@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use anyhow::Context;
 use nova_local::home::Home;
 use nova_local::network::{NetworkSettings, Proxy, TRUST_VARIABLE};
-use nova_proto::local::{Destination, Grant, HTTP_PORT, HTTPS_PORT, Workload};
+use nova_local_api::{Destination, Grant, HTTP_PORT, HTTPS_PORT, Workload};
 
 use crate::node;
 

@@ -7,8 +7,8 @@ use anyhow::{Context, ensure};
 use nova_agent::admin::display;
 use nova_local::client::Client;
 use nova_local::home::Home;
-use nova_local::{admin, daemon, pid_file};
-use nova_proto::local::{Notes, Ready};
+use nova_local::{admin, pid_file};
+use nova_local_api::{Notes, Ready};
 
 use crate::output;
 
@@ -37,8 +37,8 @@ pub(crate) fn run(home: &Home, command: &NodeCommand) -> anyhow::Result<()> {
         NodeCommand::Start => Ok(client(home).call(Ready {})?),
         NodeCommand::Stop => client(home).shut_down(),
         NodeCommand::Status { json } => print_status(home, *json),
-        NodeCommand::Run => daemon::run(home),
-        NodeCommand::HoldSession { cgroup } => nova_local::spawn::hold_session(cgroup),
+        NodeCommand::Run => nova_local_node::run(home),
+        NodeCommand::HoldSession { cgroup } => nova_local_node::hold_session(cgroup),
     }
 }
 

@@ -8,7 +8,7 @@ use anyhow::ensure;
 use comfy_table::{Table, presets};
 pub(crate) use nova_agent::history::now_ms;
 pub(crate) use nova_daemon::terminal::escape;
-use nova_proto::local::Workload;
+use nova_local_api::Workload;
 use nova_proto::spec::Runtime;
 use serde::Serialize;
 use textwrap::{Options, WordSeparator, WordSplitter, WrapAlgorithm};

@@ -17,8 +17,9 @@ use anyhow::{Context, bail, ensure};
 use nix::unistd::{User, getuid};
 use nova_local::client::{Connection, Reply, StartPolicy};
 use nova_local::home::Home;
-use nova_local::{config, pki, ports, records, rules};
-use nova_proto::local::{FORWARD_IDENTITY_PREFIX, OpenForward, PublishedPort, State, Workload};
+use nova_local::host::ports;
+use nova_local::{pki, pod, records, rules};
+use nova_local_api::{FORWARD_IDENTITY_PREFIX, OpenForward, PublishedPort, State, Workload};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -102,7 +103,7 @@ pub(crate) fn run(home: &Home, args: &PortForwardArgs) -> anyhow::Result<()> {
             let upstream = Upstream {
                 target,
                 addrs: registration.addrs.subscribe(),
-                name: config::host_name(&workload.name).try_into()?,
+                name: pod::host_name(&workload.name).try_into()?,
                 connector: connector.clone(),
             };
 

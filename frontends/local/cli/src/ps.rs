@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use anyhow::ensure;
 use nova_agent::guest::Accel;
 use nova_local::home::Home;
-use nova_proto::local::{ExposedPort, LabelSelector, Labels, PublishedPort, State, Workload, WorkloadInfo};
+use nova_local_api::{ExposedPort, LabelSelector, Labels, PublishedPort, State, Workload, WorkloadInfo};
 use serde::Serialize;
 
 use crate::{lifecycle, output, repo};

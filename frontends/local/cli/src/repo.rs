@@ -7,11 +7,11 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use indicatif::{ProgressBar, ProgressFinish};
 use nova_local::home::Home;
-use nova_local::repo::{self, Fetched, FetchedRef, Origin, Workspace};
 use nova_local::shares::SharedPaths;
 use nova_local::{records, secret};
+use nova_local_api::Workload;
+use nova_local_repo::{Fetched, FetchedRef, Origin, Workspace};
 use nova_model::spec::MountSpec;
-use nova_proto::local::Workload;
 
 use crate::{node, output};
 
@@ -62,7 +62,8 @@ pub(crate) fn copy(home: &Home, origin: &Origin, workload: &Workload) -> anyhow:
     }
 
     let workspace = Workspace::new(home, workload);
-    let notes = with_spinner("Copying the repository", || repo::copy(origin, &workspace, &workload.guest.mounts));
+    let notes =
+        with_spinner("Copying the repository", || nova_local_repo::copy(origin, &workspace, &workload.guest.mounts));
     node::print_notes(notes.with_context(|| format!("failed to copy {root}"))?);
 
     for file in records::list(home)?.iter().flat_map(secret::files) {
@@ -90,7 +91,7 @@ pub(crate) fn describe_kept(name: &str) -> String {
 
 pub(crate) fn fetch(home: &Home, args: &FetchArgs) -> anyhow::Result<()> {
     let workload = records::find(home, &args.name)?;
-    let fetched = with_spinner("Fetching", || repo::fetch(home, &workload, args.repo.as_deref()));
+    let fetched = with_spinner("Fetching", || nova_local_repo::fetch(home, &workload, args.repo.as_deref()));
     let fetched = fetched.with_context(|| format!("failed to fetch {}", workload.name))?;
 
     node::print_notes(fetched.notes.clone());

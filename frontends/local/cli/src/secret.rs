@@ -8,7 +8,7 @@ use anyhow::{Context, bail, ensure};
 use nova_local::grant::{self, join};
 use nova_local::secret::{SecretValue, read_value};
 use nova_local::shares::SharedPaths;
-use nova_proto::local::{Destination, Secret, WatchedFile};
+use nova_local_api::{Destination, Secret, WatchedFile};
 use zeroize::Zeroizing;
 
 /// The headers in which common SDKs send API keys. Others are excluded because a server may store them, as it does

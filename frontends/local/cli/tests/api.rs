@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 use nova_local::client::Client;
 use nova_local::grant;
 use nova_local::home::Home;
-use nova_proto::local::{
+use nova_local_api::{
     AddGrants, Attach, Create, ErrorCode, EventKind, LabelSelector, Remove, Restart, RevokeGrants, Signal, Start,
     State, Wait, WaitCondition, Watch, Workload,
 };

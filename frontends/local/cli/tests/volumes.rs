@@ -4,7 +4,7 @@ use std::fs;
 
 use nova_local::client::Client;
 use nova_local::home::Home;
-use nova_proto::local::Remove;
+use nova_local_api::Remove;
 use nova_testkit::oci::{Layer, busybox};
 use rustix::mount::{MountFlags, mount_bind, mount_remount};
 use serde_json::json;

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::Write;
 
 use nova_images::store::Image;
-use nova_proto::local::Workload;
+use nova_local_api::Workload;
 use serde::Deserialize;
 
 use crate::ceiling::{Access, Limits};

@@ -7,7 +7,7 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use bollard_stubs::models::ErrorResponse;
-use nova_proto::local::{self, ErrorCode};
+use nova_local_api::ErrorCode;
 
 pub(crate) type Result<T, E = ApiError> = std::result::Result<T, E>;
 
@@ -65,8 +65,8 @@ impl<T, E: Display> FieldContext<T> for Result<T, E> {
     }
 }
 
-impl From<local::Error> for ApiError {
-    fn from(error: local::Error) -> Self {
+impl From<nova_local_api::Error> for ApiError {
+    fn from(error: nova_local_api::Error) -> Self {
         let status = match error.code {
             ErrorCode::InvalidArgument => StatusCode::BAD_REQUEST,
             ErrorCode::NotFound => StatusCode::NOT_FOUND,

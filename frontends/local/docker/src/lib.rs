@@ -1,5 +1,5 @@
 //! The [Docker Engine API](https://docs.docker.com/reference/api/engine/version/v1.47/), as an adapter over the
-//! [local node's API](nova_proto::local).
+//! [local node's API](nova_local_api).
 //!
 //! ```text
 //! client --docker.sock--> routes --> spec --> ceiling --> node

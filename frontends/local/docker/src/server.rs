@@ -12,7 +12,7 @@ use nova_images::store::{Image, normalize};
 use nova_local::client::{Client, Connection, StartPolicy};
 use nova_local::home::Home;
 use nova_local::volume;
-use nova_proto::local::{ErrorCode, Event, EventKind, Inspect, List, Watch, WorkloadInfo};
+use nova_local_api::{ErrorCode, Event, EventKind, Inspect, List, Watch, WorkloadInfo};
 use tokio::sync::oneshot;
 
 use crate::backend::Backend;

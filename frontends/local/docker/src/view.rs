@@ -8,7 +8,7 @@ use bollard_stubs::models::{
     PortMap, PortSummary, PortSummaryTypeEnum,
 };
 use nova_agent::console::ContainerStatus;
-use nova_proto::local::State;
+use nova_local_api::State;
 use nova_proto::spec::MountSpec;
 
 use crate::server::Server;

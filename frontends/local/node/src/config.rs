@@ -5,28 +5,22 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
-use ipnet::Ipv4Net;
 use nova_agent::children::IdRange;
 use nova_agent::cli::{GuestKind, ImageOptions, RunOptions, SupervisorOptions, VmOptions};
 use nova_agent::guest::AccelPolicy;
 use nova_launcher::Role;
+use nova_local::home::{Home, create_private_dir, create_supervisor_dir, give_to_supervisors, write_private};
+use nova_local::host::{self, MicrovmTools, unit};
+use nova_local::network::NetworkSettings;
+use nova_local::pod::{NODE_ID, SUBNET, TRUST_DOMAIN, address};
+use nova_local_api::Workload;
 use nova_model::LoopbackMap;
-use nova_model::spec::{HealthSpec, PodSpec, PortSpec};
-use nova_proto::local::{Forward, HOST_ALIAS, TENANT, Workload};
+use nova_proto::container::HOST_ALIAS;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::home::{Home, create_private_dir, create_supervisor_dir, give_to_supervisors, write_private};
-use crate::host::{self, MicrovmTools};
-use crate::network::NetworkSettings;
-use crate::{roots, unit};
+use crate::roots;
 
-pub const NODE_ID: &str = "local";
-/// ID of the key that signs bundles and profiles.
-pub const KEY_ID: &str = "local";
-pub const TRUST_DOMAIN: &str = "nova.local";
-/// The workloads' nominal addresses. They are never routed, but hide a real network with the same ones.
-pub const SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 77, 0, 0), 20);
 /// The file in a supervisor's inputs that holds the proxy's `user:password`.
 pub(crate) const PROXY_LOGIN_FILE: &str = "proxy-login";
 /// The files of a supervisor's `[interception]` section.
@@ -106,18 +100,9 @@ pub(crate) fn bundle_path(home: &Home, dedicated: Option<&str>) -> PathBuf {
     inputs_dir(home, dedicated).join("bundle.tar.gz")
 }
 
-/// Returns the DNS name in a workload's SVID.
-pub fn host_name(workload: &str) -> String {
-    format!("{workload}.{TENANT}.nova")
-}
-
 /// Returns the host numbers that workloads can have, in ascending order.
 pub(crate) fn host_numbers() -> impl Iterator<Item = u16> {
     (0..LOOPBACK_PORTS * 256).filter(|number| (2..=254).contains(&(number % 256)))
-}
-
-pub(crate) fn address(host_number: u16) -> Ipv4Addr {
-    Ipv4Addr::from_bits(SUBNET.addr().to_bits() | u32::from(host_number))
 }
 
 /// Writes the supervisors' configuration files, and creates their directories.
@@ -285,55 +270,8 @@ fn image_options(home: &Home) -> anyhow::Result<ImageOptions> {
         allow_containers: true,
         allow_host_mounts: true,
         protect: host::protected_paths()?,
-        container_cgroup: unit::container_cgroup(home, std::process::id()),
+        container_cgroup: unit::container_cgroup(home.dir(), std::process::id()),
         crun: Some(host::require("crun")?),
         virtiofsd: host::find("virtiofsd"),
     })
-}
-
-/// Returns the pod that the agent runs for a workload.
-pub fn pod(workload: &Workload) -> PodSpec {
-    let port = |name, port: u16, mode: &str, protocol: &str| PortSpec {
-        name,
-        port: port.into(),
-        mode: mode.to_owned(),
-        protocol: Some(protocol.to_owned()),
-        // As under Docker, a port forwards whether or not the app listens on it.
-        health: Some(HealthSpec { disabled: true, ..HealthSpec::default() }),
-        ..PortSpec::default()
-    };
-    let exposed = workload.offered_ports().map(|exposed| port(exposed.name(), exposed.port, "mtls", &exposed.protocol));
-    // A published port listens on its host address, so its number only has to be unique.
-    let numbers = (1..=u16::MAX).rev().filter(|number| !workload.offers(*number));
-    let published = workload.named_published().zip(numbers).map(|((name, published), number)| PortSpec {
-        target_port: Some(published.target.into()),
-        listen: Some(published.listen.to_string()),
-        ..port(name, number, "tcp", "tcp")
-    });
-    let forwarded = workload.forwards.iter().flat_map(Forward::named_ports).map(|(name, forwarded)| PortSpec {
-        target_port: Some(forwarded.target.into()),
-        ..port(name, forwarded.number, "mtls", "tcp")
-    });
-    PodSpec {
-        workload_id: workload.name.clone(),
-        tenant: TENANT.to_owned(),
-        pod_uid: workload.pod_uid.clone(),
-        workload_ip: address(workload.host_number).to_string(),
-        ports: exposed.chain(published).chain(forwarded).collect(),
-        limits: workload.max_connections.iter().map(|&limit| ("max_connections".to_owned(), limit.into())).collect(),
-        // Docker signals the app without waiting for its connections.
-        drain_timeout_ms: Some(0),
-        credentials: workload.secrets.iter().map(|secret| secret.credential.clone()).collect(),
-        isolation: workload.is_dedicated.then(|| "dedicated".to_owned()),
-        image_digest: workload.guest.image.clone().filter(|_| workload.is_supervised),
-        guest: Some(workload.guest.clone()),
-        ..PodSpec::default()
-    }
-}
-
-/// Like [`pod`], for validating a workload that may not have its address, ports or image yet.
-pub fn trial_pod(workload: &Workload) -> PodSpec {
-    let mut trial = Workload { host_number: 1, published: Vec::new(), ..workload.clone() };
-    trial.guest.image = Some(format!("sha256:{:064}", 0));
-    pod(&trial)
 }

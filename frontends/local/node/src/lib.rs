@@ -4,8 +4,8 @@
 //! nova --client--> node/api.sock --> daemon, with the agent --> supervisors and guests
 //! ```
 //!
-//! The [`daemon`] is the only writer of the [`records`]. Any of these processes can be killed: the daemon restarts the
-//! supervisors, and the next [`client`] restarts the daemon, which adopts the processes that it finds.
+//! The daemon is the only writer of the workload records. Any of these processes can be killed: the daemon restarts the
+//! supervisors, and the next client restarts the daemon, which adopts the processes that it finds.
 //!
 //! A supervisor's jail has the whole directory of each file that it uses, so they are kept apart:
 //!
@@ -20,37 +20,14 @@
 //! | `syscalls/`, `syscall-inputs/` | Audit log and admin socket; profiles and endpoints | The syscall supervisor |
 //! | `recordings/` | Syscalls of `--record` runs | The syscall supervisor |
 
-pub mod admin;
-pub mod apparmor;
-pub mod bundle;
-pub mod client;
-pub mod compat;
-pub mod config;
-pub mod daemon;
-pub mod disk;
-pub mod file_limit;
-pub mod file_system;
-pub mod files;
-pub mod grant;
-pub mod hints;
-pub mod home;
-pub mod host;
-pub mod names;
-pub mod network;
+mod bundle;
+mod config;
+mod daemon;
 pub mod offline;
-pub mod peers;
-pub mod pid_file;
-pub mod pki;
-pub mod ports;
-pub mod profile;
-pub mod projects;
-pub mod records;
-pub mod repo;
+mod pki;
+mod ports;
 mod roots;
-pub mod rules;
-pub mod secret;
-pub mod shares;
-pub mod spawn;
-pub mod trash;
-pub mod unit;
-pub mod volume;
+mod session;
+
+pub use self::daemon::run;
+pub use self::session::hold_session;

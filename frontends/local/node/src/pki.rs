@@ -2,21 +2,18 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::Context;
 use nova_bundle::VerifyKeys;
-use nova_proto::local::TENANT;
-use rcgen::{
-    BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyPair, KeyUsagePurpose, SanType,
-};
+use nova_local::home::{Home, write_private};
+use nova_local::pki::{ca_params, params};
+use nova_local::pod::{KEY_ID, TRUST_DOMAIN, host_name};
+use nova_local_api::TENANT;
+use rcgen::{BasicConstraints, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType};
 use zeroize::Zeroizing;
 
-use crate::config::{
-    GUEST_ROOTS_FILE, INTERCEPTION_CHAIN_FILE, INTERCEPTION_KEY_FILE, KEY_ID, TRUST_DOMAIN, host_name,
-};
-use crate::home::{Home, write_private};
+use crate::config::{GUEST_ROOTS_FILE, INTERCEPTION_CHAIN_FILE, INTERCEPTION_KEY_FILE};
 use crate::roots;
 
 /// The name of the CA certificate in an identity directory.
@@ -24,7 +21,6 @@ pub(crate) const ROOTS_FILE: &str = "bundle.pem";
 const INTERCEPTION_ROOT_FILE: &str = "interception-root.pem";
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
-const CA_LIFETIME: Duration = DAY.saturating_mul(20 * 365);
 /// A connection between workloads ends when its client's SVID expires, so this is also the longest connection.
 const SVID_LIFETIME: Duration = DAY.saturating_mul(7);
 const SVID_RENEWAL_INTERVAL: Duration = DAY;
@@ -104,21 +100,6 @@ pub(crate) fn renew_svid(home: &Home, dir: &Path, workload: &str) -> anyhow::Res
     write_private(&certificate_path, params.signed_by(&key, &issuer)?.pem().as_bytes())
 }
 
-/// Issues one client certificate from a new CA, whose key is then discarded. Returns the CA's PEM, the certificate and
-/// its key.
-pub fn issue_with_new_ca(name: &str, spiffe_id: &str) -> anyhow::Result<(String, Certificate, KeyPair)> {
-    let ca_key = KeyPair::generate()?;
-    let ca = ca_params(&format!("nova {name} CA"));
-    // The key does not outlive this process, so the certificate need not expire sooner than its CA.
-    let key = KeyPair::generate()?;
-    let mut params = params(name, CA_LIFETIME);
-    params.subject_alt_names = vec![SanType::URI(spiffe_id.try_into()?)];
-    params.is_ca = IsCa::ExplicitNoCa;
-    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    Ok((ca.self_signed(&ca_key)?.pem(), params.signed_by(&key, &Issuer::new(ca, ca_key))?, key))
-}
-
 /// Returns the names of a workload's certificate and key files.
 pub(crate) fn svid_files(workload: &str) -> [String; 2] {
     ["crt", "key"].map(|extension| format!("{workload}.{TENANT}.{extension}"))
@@ -128,22 +109,4 @@ pub(crate) fn svid_files(workload: &str) -> [String; 2] {
 fn is_fresh(path: &Path, max_age: Duration) -> bool {
     let modified = fs::metadata(path).and_then(|metadata| metadata.modified());
     modified.is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age < max_age))
-}
-
-fn ca_params(common_name: &str) -> CertificateParams {
-    let mut params = params(common_name, CA_LIFETIME);
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    params
-}
-
-fn params(common_name: &str, lifetime: Duration) -> CertificateParams {
-    let mut params = CertificateParams::default();
-    let now = SystemTime::now();
-    params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::CommonName, common_name);
-    // Backdated, so that a clock correction does not invalidate it.
-    params.not_before = (now - DAY).into();
-    params.not_after = (now + lifetime).into();
-    params
 }

@@ -5,26 +5,15 @@ use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
-use anyhow::{anyhow, bail, ensure};
-use nova_proto::local::{PublishedPort, Workload};
+use anyhow::{bail, ensure};
+use nova_local::host::ports::listen;
+use nova_local_api::{PublishedPort, Workload};
 use tokio::time::{Instant, sleep};
 
 use crate::config::{self, Allocation};
 
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// Listens on a host address that the user chose.
-pub fn listen(addr: SocketAddr) -> anyhow::Result<TcpListener> {
-    TcpListener::bind(addr).map_err(|error| {
-        let remedy = match error.kind() {
-            ErrorKind::PermissionDenied => "use a host port from 1024 up",
-            ErrorKind::AddrInUse => "stop the program that uses it, or choose another host port",
-            _ => "use an address of this host",
-        };
-        anyhow!("failed to listen on {addr}: {error}; {remedy}")
-    })
-}
 
 /// Fails if a host address of the workload is unavailable. The supervisor would keep retrying instead.
 pub(crate) fn check_published(workload: &Workload) -> anyhow::Result<()> {

@@ -4,10 +4,9 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use nova_local::home::{Home, write_private};
 use nova_proto::trust::{MAX_EXTRA_ROOTS_LEN, SYSTEM_BUNDLE_PATHS};
 use rustls_native_certs::{load_certs_from_paths, load_native_certs};
-
-use crate::home::{Home, write_private};
 
 pub(crate) const PRIVATE_ROOTS_FILE: &str = "node/private-roots.pem";
 /// Leaves room for the interception root.

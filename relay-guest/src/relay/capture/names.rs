@@ -8,7 +8,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nova_proto::local::HOST_ALIAS;
+use nova_proto::container::HOST_ALIAS;
 
 use crate::relay::slots::LogThrottle;
 

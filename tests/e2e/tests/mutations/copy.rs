@@ -22,7 +22,7 @@ const EXCLUDED_DIRS: [&str; 2] = [".git", "target"];
 const LAUNCHERS: [&str; 4] = [
     "cli",
     "frontends/agent/launcher/src/jailed.rs",
-    "frontends/local/node/src/spawn.rs",
+    "frontends/local/common/src/client/spawn.rs",
     "relay-guest/src/init/children.rs",
 ];
 

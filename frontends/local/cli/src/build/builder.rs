@@ -9,9 +9,9 @@ use nova_images::blobs::hex;
 use nova_local::files::Files;
 use nova_local::home::Home;
 use nova_local::records;
+use nova_local_api::{Attach, Workload};
 use nova_model::spec::MountSpec;
 use nova_proto::container::{Message, Process, WindowSize};
-use nova_proto::local::{Attach, Workload};
 
 use super::console::{Session, TICK_INTERVAL};
 use super::log::BuildLog;

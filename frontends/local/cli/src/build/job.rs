@@ -11,7 +11,7 @@ use nova_images::store::Image;
 use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
 use nova_local::{records, secret};
-use nova_proto::local::Workload;
+use nova_local_api::Workload;
 use oci_spec::image::Arch;
 
 use super::base::{BaseImage, append_bytes};

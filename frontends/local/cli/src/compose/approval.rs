@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use nova_local::home::Home;
-use nova_proto::local::{Destination, Grant, Scope, Workload};
+use nova_local_api::{Destination, Grant, Scope, Workload};
 use nova_proto::spec::Runtime;
 use serde::{Deserialize, Serialize};
 

@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use anyhow::{Context, ensure};
 use nova_images::store::Image;
 use nova_local::home::Home;
-use nova_local::{compat, names, peers, records, rules, secret, volume};
-use nova_proto::local::Workload;
+use nova_local::rules::{self, peers};
+use nova_local::{compat, names, records, secret, volume};
+use nova_local_api::Workload;
 use nova_proto::spec::Runtime;
 use sha2::{Digest, Sha256};
 

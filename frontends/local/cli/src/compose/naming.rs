@@ -6,7 +6,7 @@ use anyhow::{Context, bail};
 use nova_local::names::{self, parse_alias};
 use nova_local::rules::slug;
 use nova_local::volume::VolumeOwners;
-use nova_proto::local::{ServiceNames, Workload};
+use nova_local_api::{ServiceNames, Workload};
 use sha2::{Digest, Sha256};
 
 use super::document::Node;

@@ -2,7 +2,7 @@
 
 use nova_local::compat::Refusal;
 use nova_local::names;
-use nova_proto::local::{NetworkMembership, Workload};
+use nova_local_api::{NetworkMembership, Workload};
 
 use super::document::Node;
 

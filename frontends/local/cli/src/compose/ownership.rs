@@ -7,7 +7,7 @@ use nova_local::home::Home;
 use nova_local::projects::ProjectDirs;
 use nova_local::records;
 use nova_local::volume::{self, VolumeOwners};
-use nova_proto::local::{Destination, Workload};
+use nova_local_api::{Destination, Workload};
 
 use super::mounts::Volumes;
 use super::project::Project;

@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener};
 
 use anyhow::{Context, bail};
 use nova_local::home::Home;
-use nova_proto::local::Workload;
+use nova_local_api::Workload;
 
 use super::project::PlannedService;
 use super::service::Condition;
@@ -67,7 +67,7 @@ pub(super) fn check(home: &Home, plan: &[PlannedService], existing: &[Workload])
                 address.set_port(0);
             }
 
-            nova_local::ports::listen(address)
+            nova_local::host::ports::listen(address)
                 .with_context(|| format!("cannot start service {}", planned.service.key))?;
         }
     }

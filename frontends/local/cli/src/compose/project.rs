@@ -8,7 +8,7 @@ use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
 use nova_local::volume::VolumeOwners;
 use nova_local::{names, records};
-use nova_proto::local::{Ownership, Workload};
+use nova_local_api::{Ownership, Workload};
 use nova_proto::spec::Runtime;
 
 use super::build::PlannedBuild;

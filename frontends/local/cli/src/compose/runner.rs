@@ -9,7 +9,7 @@ use anyhow::{Context, bail, ensure};
 use nova_agent::console::LineReader;
 use nova_local::home::Home;
 use nova_local::{records, volume};
-use nova_proto::local::{State, Workload, WorkloadStatus};
+use nova_local_api::{State, Workload, WorkloadStatus};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::ownership::ProjectLock;

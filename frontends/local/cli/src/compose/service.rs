@@ -6,8 +6,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::Context;
 use nova_local::compat::{self, Ignored};
+use nova_local_api::{ExposedPort, PublishedPort, Workload};
 use nova_model::spec::{HealthcheckSpec, MountSpec};
-use nova_proto::local::{ExposedPort, PublishedPort, Workload};
 
 use super::build::BuildSettings;
 use super::document::Node;

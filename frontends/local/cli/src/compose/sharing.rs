@@ -2,7 +2,7 @@
 
 use nova_local::home::Home;
 use nova_local::volume;
-use nova_proto::local::Workload;
+use nova_local_api::Workload;
 
 use super::mounts::{VolumeSource, has_same_target};
 use super::service::{Condition, Service};

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use nova_local::home::Home;
+use nova_local_api::Workload;
 use nova_model::spec::HealthcheckSpec;
-use nova_proto::local::Workload;
 use nova_proto::spec::Runtime;
 use serde_json::json;
 

@@ -9,10 +9,11 @@ use landlock::{ABI, Access, AccessFs, CompatLevel, Compatible, Ruleset, RulesetA
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{User, geteuid};
 use nova_distro::PackageManager;
-use nova_local::apparmor::Restriction;
-use nova_local::file_limit::FileLimit;
+use nova_local::host::apparmor::Restriction;
+use nova_local::host::file_limit::FileLimit;
+use nova_local::host::{self, file_system};
 use nova_local::network::NetworkSettings;
-use nova_local::{file_system, host, pid_file};
+use nova_local::pid_file;
 
 use super::Scope::{self, All, Container, Microvm, Optional};
 use super::{Check, Outcome, problem};

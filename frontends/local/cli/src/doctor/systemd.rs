@@ -1,9 +1,9 @@
-//! Checks of the local node's [systemd unit](nova_local::unit).
+//! Checks of the local node's [systemd unit](nova_local::host::unit).
 
 use std::path::Path;
 
+use nova_local::host::unit::{self, Manager};
 use nova_local::pid_file;
-use nova_local::unit::{self, Manager};
 
 use super::Scope::Optional;
 use super::{Check, Outcome, problem};

@@ -19,13 +19,12 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use indicatif::DecimalBytes;
 use nova_images::store::{Image, ImageStore, NamedImage, normalize};
-use nova_local::hints;
 use nova_local::home::Home;
 use nova_local::profile::{SHORT_ID_LEN, short_id};
 use nova_local::shares::SharedPaths;
-use nova_local::{records, trash};
+use nova_local::{hints, records, trash};
+use nova_local_api::Workload;
 use nova_proto::ids::ImageDigest;
-use nova_proto::local::Workload;
 use oci_spec::distribution::Reference;
 use serde::Serialize;
 

@@ -5,7 +5,7 @@ use nova_engine::explain::ForecastVerdict;
 use nova_engine::input::Input;
 use nova_local::home::Home;
 use nova_local::{records, rules};
-use nova_proto::local::{Destination, Grant, GrantOption, HTTPS_PORT, Scheme};
+use nova_local_api::{Destination, Grant, GrantOption, HTTPS_PORT, Scheme};
 
 use super::cluster::ClusterArgs;
 use super::event::Event;

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 
 use anyhow::{Context, bail, ensure};
 use nova_engine::input::McpMessage;
-use nova_proto::local::Workload;
+use nova_local_api::Workload;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 

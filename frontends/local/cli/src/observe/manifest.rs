@@ -6,10 +6,10 @@ use std::net::IpAddr;
 use anyhow::{Context, bail, ensure};
 use nova_engine::input::{Direction, Input, LOCAL_CA, OrdinaryPod};
 use nova_local::rules::{grant_rule, slug};
+use nova_local_api::{Destination, Grant, Scheme};
 use nova_model::host::HOST_SERVICE_SUFFIX;
 use nova_model::is_plain_name;
 use nova_policy::spec::{DestinationSpec, PodSelectorSpec, PortRef, RuleSpec, SourceSpec, TlsMode, Transport};
-use nova_proto::local::{Destination, Grant, Scheme};
 
 use super::event::Event;
 use super::log::Log;

@@ -3,7 +3,7 @@
 use anyhow::ensure;
 use nova_engine::input::Input;
 use nova_local::rules::mcp::names_server;
-use nova_proto::local::{Grant, Workload};
+use nova_local_api::{Grant, Workload};
 
 use super::event::Event;
 use super::log::Log;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use nova_local::admin::Instance;
 use nova_local::home::Home;
+use nova_local_api::Workload;
 use nova_proto::admin::supervisor::Request;
-use nova_proto::local::Workload;
 
 use super::event::Event;
 use super::log::{self, Log, raw_field};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use nova_local::home::Home;
-use nova_proto::local::Workload;
+use nova_local_api::Workload;
 
 use super::event::Event;
 use super::log::{self, Log, raw_field};

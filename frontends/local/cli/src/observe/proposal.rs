@@ -8,8 +8,9 @@ use nova_engine::input::{Direction, Input};
 use nova_engine::path::Ambiguity;
 use nova_engine::path::pattern::PathPattern;
 use nova_local::rules::plan::with_ports;
-use nova_local::{config, grant, names, rules};
-use nova_proto::local::{Destination, Grant, GrantOption, HOST_ALIAS, HTTPS_PORT, Scheme, Workload};
+use nova_local::{grant, names, pod, rules};
+use nova_local_api::{Destination, Grant, GrantOption, HTTPS_PORT, Scheme, Workload};
+use nova_proto::container::HOST_ALIAS;
 
 use super::event::Event;
 use super::log::Log;
@@ -371,7 +372,7 @@ fn check_address(address: IpAddr) -> anyhow::Result<Option<String>> {
         !(v4.is_loopback() || v4.is_link_local() || v4.is_documentation() || is_reserved),
         "{v4} is a loopback, link-local or reserved address, which is never granted"
     );
-    ensure!(!config::SUBNET.contains(&v4), "{v4} belongs to a workload, and is never granted; call it by name");
+    ensure!(!pod::SUBNET.contains(&v4), "{v4} belongs to a workload, and is never granted; call it by name");
     ensure!(!network::is_own_address(v4)?, "{v4} is this machine's, and is never granted; {}", grant::HOST_PORT_REMEDY);
 
     let is_private = v4.is_private() || matches!(v4.octets(), [100, 64..=127, ..]);

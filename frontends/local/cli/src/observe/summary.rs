@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use nova_engine::input::Input;
 use nova_local::admin::Instance;
 use nova_local::home::Home;
-use nova_proto::local::Workload;
+use nova_local_api::Workload;
 
 use super::event::{CREDENTIALS_REMOVED, Event};
 use super::log::{self, Log, raw_field};

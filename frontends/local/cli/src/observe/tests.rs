@@ -5,7 +5,7 @@ use std::path::Path;
 
 use nova_engine::input::Input;
 use nova_local::rules;
-use nova_proto::local::Workload;
+use nova_local_api::Workload;
 use serde_json::{Value, json};
 
 use super::proposal::propose;

@@ -3,8 +3,8 @@
 use nova_engine::explain::{Forecast, ForecastVerdict, describe_addresses, forecast};
 use nova_engine::input::Input;
 use nova_local::home::Home;
-use nova_local::{bundle, names, records, rules};
-use nova_proto::local::{FORWARD_IDENTITY_PREFIX, State, Workload};
+use nova_local::{names, records, rules};
+use nova_local_api::{FORWARD_IDENTITY_PREFIX, State, Workload};
 use serde_json::json;
 
 use super::cluster::ClusterArgs;
@@ -208,7 +208,7 @@ pub(super) fn local_proposal(
 /// Evaluates a call against the current records, which also works while the workload or the node is stopped.
 pub(super) fn current_forecast(home: &Home, attempt: &Event, input: &Input) -> anyhow::Result<Forecast> {
     let name = input.workload().rsplit('/').next().unwrap_or_default();
-    let policy = bundle::preview(name, &records::list(home)?)?;
+    let policy = rules::preview(name, &records::list(home)?)?;
     Ok(forecast(&policy, input, &attempt.0))
 }
 

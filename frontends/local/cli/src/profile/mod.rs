@@ -9,9 +9,9 @@ use nova_local::profile::store::{self, Recording};
 use nova_local::profile::{image_name, image_of, short_id};
 use nova_local::shares::SharedPaths;
 use nova_local::{records, trash};
+use nova_local_api::{EndRecordings, Workload};
 use nova_profile::{Change, ChangeKind, Profile, compare};
 use nova_proto::ids::ImageDigest;
-use nova_proto::local::{EndRecordings, Workload};
 use serde::Serialize;
 
 use crate::image::{self, PullPolicy};
@@ -352,7 +352,7 @@ mod tests {
         ["node/policy", "node/recordings"].iter().for_each(|dir| fs::create_dir(home.join(dir)).unwrap());
         let pair = KeyPair::es256().unwrap();
         let mut keys = VerifyKeys::default();
-        keys.insert(nova_local::config::KEY_ID, pair.algorithm, &pair.public_pem);
+        keys.insert(nova_local::pod::KEY_ID, pair.algorithm, &pair.public_pem);
         nova_local::home::write_private(&home.join("node/key.pem"), pair.private_pem.as_bytes()).unwrap();
         fs::write(home.join("node/policy/keys.json"), keys.to_json()).unwrap();
         (dir, home)

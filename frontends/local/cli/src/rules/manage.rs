@@ -4,7 +4,7 @@ use anyhow::{Context, ensure};
 use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
 use nova_local::{grant, names, records, rules};
-use nova_proto::local::{AddGrants, Destination, Grant, Notes, RevokeGrants, Scheme, Workload};
+use nova_local_api::{AddGrants, Destination, Grant, Notes, RevokeGrants, Scheme, Workload};
 
 use super::{Preset, parse_allow};
 use crate::{network, node, output, secret};

@@ -15,8 +15,8 @@ use anyhow::{Context, anyhow, bail, ensure};
 use nova_local::home::Home;
 use nova_local::rules::{self, check, check_grant, plan};
 use nova_local::shares::SharedPaths;
-use nova_local::{config, grant, records};
-use nova_proto::local::{Destination, Grant, Scheme, Secret, Workload};
+use nova_local::{grant, pod, records};
+use nova_local_api::{Destination, Grant, Scheme, Secret, Workload};
 use serde_json::{Value, json};
 
 pub(crate) use self::preset::Preset;
@@ -237,12 +237,12 @@ fn workloads_file(workloads: Vec<Workload>) -> Value {
     for mut workload in workloads.into_iter().filter(|workload| workload.damage.is_none()) {
         workload.guest.env.retain(|_, value| is_placeholder(value));
         workload.guest.options.files.clear();
-        let mut pod = json!(config::pod(&workload));
+        let mut pod = json!(pod::spec(&workload));
         remove_defaults(&mut pod);
         pods.push(pod);
     }
 
-    json!({"trust_domain": config::TRUST_DOMAIN, "endpoints": pods})
+    json!({"trust_domain": pod::TRUST_DOMAIN, "endpoints": pods})
 }
 
 /// Removes absent and default keys, since a workloads file rejects a key without a value.

@@ -8,7 +8,7 @@ use anyhow::{Context, bail, ensure};
 use nova_daemon::files::parent_dir;
 use nova_local::grant;
 use nova_local::shares::{SharedPaths, read_text};
-use nova_proto::local::{Grant, Workload};
+use nova_local_api::{Grant, Workload};
 
 use super::parse_ignored_host;
 

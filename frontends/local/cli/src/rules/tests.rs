@@ -6,9 +6,9 @@ use nova_engine::input::Input;
 use nova_engine::path::CanonicalPath;
 use nova_engine::reference;
 use nova_engine::transport::TunnelRules;
+use nova_local_api::{ExposedPort, PublishedPort};
 use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
 use nova_policy::spec::{AppCredentials, RuleSpec};
-use nova_proto::local::{ExposedPort, PublishedPort};
 
 use super::*;
 

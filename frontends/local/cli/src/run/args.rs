@@ -8,9 +8,9 @@ use nova_local::compat::{
     Ignored, SettingError, is_udp, parse_cpus, parse_exposed, parse_memory, parse_mount, parse_pids_limit,
     parse_published, parse_tmpfs, parse_volume,
 };
+use nova_local_api::{ExposedPort, PublishedPort, Workload};
 use nova_model::spec::{GuestSpec, HealthcheckSpec, MountSpec, SpecError};
 use nova_proto::container::ContainerOptions;
-use nova_proto::local::{ExposedPort, PublishedPort, Workload};
 use nova_proto::spec::Runtime;
 
 use super::networks::{ContainerName, NetworkArgs, parse_name};

@@ -9,7 +9,7 @@ use nix::unistd::geteuid;
 use nova_launcher::is_rootless;
 use nova_local::home::Home;
 use nova_local::{records, secret};
-use nova_proto::local::Workload;
+use nova_local_api::Workload;
 use nova_proto::spec::Runtime;
 
 use crate::{node, output};

@@ -17,9 +17,9 @@ use nova_local::compat::{self, Refusal};
 use nova_local::home::Home;
 use nova_local::host::{self, MicrovmTools};
 use nova_local::shares::{self, SharedPaths};
-use nova_local::{config, records, volume};
+use nova_local::{pod, records, volume};
+use nova_local_api::{Create, Ownership, POD_UID_BYTES, State, WaitCondition, Workload};
 use nova_model::spec::{MountSpec, Validator};
-use nova_proto::local::{Create, Ownership, POD_UID_BYTES, State, WaitCondition, Workload};
 use nova_proto::spec::Runtime;
 
 pub(crate) use self::args::RunArgs;
@@ -187,7 +187,7 @@ impl Draft {
 
 /// Checks the workload as the node agent will, before the image is pulled.
 pub(crate) fn validate(workload: &Workload) -> anyhow::Result<()> {
-    let validated = Validator::new(config::TRUST_DOMAIN).validate(config::trial_pod(workload));
+    let validated = Validator::new(pod::TRUST_DOMAIN).validate(pod::trial_pod(workload));
     if let Err(error) = validated {
         bail!(args::explain(&error, workload));
     }

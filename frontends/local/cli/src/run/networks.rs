@@ -6,7 +6,7 @@ use anyhow::{anyhow, ensure};
 use nova_local::compat::Refusal;
 use nova_local::names;
 use nova_local::rules::slug;
-use nova_proto::local::{Destination, Grant, NetworkMembership, Scheme, Scope, ServiceNames, Workload, WorkloadRef};
+use nova_local_api::{Destination, Grant, NetworkMembership, Scheme, Scope, ServiceNames, Workload, WorkloadRef};
 use sha2::{Digest, Sha256};
 
 #[derive(clap::Args)]

@@ -2,8 +2,8 @@
 
 use anyhow::Context;
 use nova_local::compat::{self, Ignored, Refusal};
+use nova_local_api::Notes;
 use nova_proto::container::{ContainerOptions, ExtraHost, Ulimit};
-use nova_proto::local::Notes;
 
 /// Flags that take a value and are always refused.
 const REFUSED: [(&[&str], Refusal); 5] = [

@@ -6,7 +6,7 @@ use nova_docker_api::{ApiError, Backend, BuildJob, Credentials, PullProgress, Re
 use nova_images::store::Image;
 use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
-use nova_proto::local::Workload;
+use nova_local_api::Workload;
 
 use crate::build::{self, Build, BuildContext, BuildSpec, Dockerfile};
 use crate::image::{self, Login, PullErrorKind, PullEvent};

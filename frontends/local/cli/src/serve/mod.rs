@@ -13,7 +13,7 @@ use nova_images::store::normalize;
 use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
 use nova_local::{compat, secret};
-use nova_proto::local::{Destination, Scope, Workload};
+use nova_local_api::{Destination, Scope, Workload};
 use nova_proto::spec::{MountSpec, Runtime};
 
 use self::backend::HostBackend;

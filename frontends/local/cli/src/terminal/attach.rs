@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::{Context, bail, ensure};
 use nova_local::home::Home;
 use nova_local::{hints, records};
-use nova_proto::local::{State, WaitCondition, Workload};
+use nova_local_api::{State, WaitCondition, Workload};
 
 use super::modes;
 use super::session::{Ending, Session, Target};

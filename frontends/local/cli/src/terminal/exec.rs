@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use anyhow::{bail, ensure};
 use nova_local::home::Home;
 use nova_local::{hints, records};
+use nova_local_api::Workload;
 use nova_proto::container::{MAX_PAYLOAD_LEN, Process};
-use nova_proto::local::Workload;
 
 use super::session::{Ending, Session, Target};
 use super::stdio::{check_terminal, host_term};

@@ -11,8 +11,8 @@ use nix::sys::signal::Signal::{self, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, 
 use nova_agent::console;
 use nova_daemon::unix::UnixStream;
 use nova_local::home::Home;
+use nova_local_api::{Attach, Console, ErrorCode, State, WaitCondition, Workload};
 use nova_proto::container::{Message, MessageReader, WindowSize};
-use nova_proto::local::{Attach, Console, ErrorCode, State, WaitCondition, Workload};
 use rustix::io::Errno;
 use tokio::io::{ReadHalf, WriteHalf, split};
 use tokio::signal::unix::{self, SignalKind};

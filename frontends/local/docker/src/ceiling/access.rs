@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use nova_local::rules::flag;
 use nova_local::secret::{configure_git, placeholder};
-use nova_proto::local::{Destination, Grant, Scope, Secret, Workload};
+use nova_local_api::{Destination, Grant, Scope, Secret, Workload};
 use zeroize::Zeroizing;
 
 use crate::error::{ApiError, Result};

@@ -10,7 +10,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use nova_proto::local::Workload;
+use nova_local_api::Workload;
 use nova_proto::spec::{MountSpec, Runtime};
 
 pub use self::access::Access;

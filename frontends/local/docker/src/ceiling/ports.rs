@@ -6,8 +6,8 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use nova_local::compat::{self, SettingError};
-use nova_local::ports::listen;
-use nova_proto::local::PublishedPort;
+use nova_local::host::ports::listen;
+use nova_local_api::PublishedPort;
 
 use crate::error::{ApiError, Result};
 

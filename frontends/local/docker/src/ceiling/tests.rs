@@ -1,4 +1,4 @@
-use nova_proto::local::{Grant, PublishedPort};
+use nova_local_api::{Grant, PublishedPort};
 use serde_json::json;
 
 use super::*;

@@ -12,7 +12,7 @@ use nova_images::space::FloorWriter;
 use nova_images::store::{Image, normalize};
 use nova_local::compat::Refusal;
 use nova_local::profile::short_id;
-use nova_proto::local::Labels;
+use nova_local_api::Labels;
 use nova_proto::spec::Runtime;
 
 use super::progress::{self, Progress};

@@ -10,7 +10,7 @@ use bollard_stubs::models::{ContainerConfig, ContainerCreateResponse, EndpointSe
 use nova_local::rules::slug;
 use nova_local::shares::{self, SharedPaths};
 use nova_local::{compat, names, volume};
-use nova_proto::local::{
+use nova_local_api::{
     Create, Destination, Grant, POD_UID_BYTES, PublishedPort, Scheme, Scope, ServiceNames, Workload, WorkloadRef,
 };
 use nova_proto::spec::{MountSpec, Runtime};

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use nova_local_api::{Notes, Remove, Restart, Signal, Start, State, Stop, Wait, WaitCondition, WorkloadStatus};
 use nova_model::parse_signal;
 use nova_proto::container::Message;
-use nova_proto::local::{Notes, Remove, Restart, Signal, Start, State, Stop, Wait, WaitCondition, WorkloadStatus};
 
 use super::{attach, volumes};
 use crate::console;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use axum::response::Response;
 use nova_agent::console::{LineReader, LogChunk};
-use nova_proto::local::{State, WorkloadInfo};
+use nova_local_api::{State, WorkloadInfo};
 
 use crate::error::{ApiError, Result};
 use crate::http::{self, BodySender, OutputFormat, Request};

@@ -10,7 +10,7 @@ use bollard_stubs::models::{
 };
 use nova_local::compat::Refusal;
 use nova_local::names;
-use nova_proto::local::{JoinNetworks, NetworkMembership, Workload};
+use nova_local_api::{JoinNetworks, NetworkMembership, Workload};
 use sha2::{Digest, Sha256};
 
 use crate::error::{ApiError, Result};

@@ -7,7 +7,7 @@ use bollard_stubs::models::{
     EventActor, EventMessage, EventMessageScopeEnum, EventMessageTypeEnum, SystemInfo, SystemVersion,
     SystemVersionPlatform,
 };
-use nova_proto::local::EventKind;
+use nova_local_api::EventKind;
 use oci_spec::image::Arch;
 use serde::Serialize;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::response::Response;
 use bollard_stubs::models::{Volume, VolumeCreateRequest, VolumeListResponse, VolumeScopeEnum};
 use nova_local::volume::{self, VolumeOwners};
-use nova_proto::local::Workload;
+use nova_local_api::Workload;
 use nova_proto::spec::Runtime;
 
 use crate::error::{ApiError, FieldContext, Result};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::response::Response;
 use bollard_stubs::models::{ContainerWaitExitError, ContainerWaitResponse};
-use nova_proto::local::{EventKind, State, Wait, WaitCondition, WorkloadStatus};
+use nova_local_api::{EventKind, State, Wait, WaitCondition, WorkloadStatus};
 
 use crate::error::{ApiError, Result};
 use crate::http::{self, BodySender, JSON, Request};

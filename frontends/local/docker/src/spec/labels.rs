@@ -1,6 +1,6 @@
 //! The labels with which a request chooses within the ceiling.
 
-use nova_proto::local::Labels;
+use nova_local_api::Labels;
 use nova_proto::spec::Runtime;
 
 use crate::error::{ApiError, FieldContext, Result};

@@ -14,8 +14,8 @@ use bollard_stubs::models::{
     ContainerConfig, EndpointSettings, HealthConfig, HostConfig, NetworkingConfig, RestartPolicy, RestartPolicyNameEnum,
 };
 use nova_local::compat::{self, Ignored, SettingError};
+use nova_local_api::{PublishedPort, Workload};
 use nova_proto::container::ContainerOptions;
-use nova_proto::local::{PublishedPort, Workload};
 use nova_proto::spec::{GuestSpec, HealthcheckSpec};
 use serde::Deserialize;
 use serde_json::{Value, json};

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
-use nova_proto::local::EventKind;
+use nova_local_api::EventKind;
 
 use super::records::ContainerRecord;
 use super::table::lock;

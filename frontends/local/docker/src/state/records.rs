@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bollard_stubs::models::{ContainerConfig, EndpointSettings, HostConfig};
+use nova_local_api::{POD_UID_BYTES, Workload, WorkloadStatus};
 use nova_proto::ids::ImageDigest;
-use nova_proto::local::{POD_UID_BYTES, Workload, WorkloadStatus};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{ApiError, Result};

@@ -3,7 +3,6 @@
 //! A bundle is the union of one part for each workload that the supervisor serves. Parts are compiled separately, so a
 //! change recompiles and retests only the workload and its peers, and an error in one part cannot affect another.
 
-mod part;
 mod serials;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,23 +10,23 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{bail, ensure};
 use nova_bundle::SigningKey;
 use nova_daemon::file_watch::{Fingerprint, fingerprint};
 use nova_engine::Policy;
 use nova_engine::data::{NodeData, SCHEMA};
 use nova_engine::engine::TestVector;
+use nova_local::home::{Home, write_private};
+use nova_local::pod::{self, KEY_ID, NODE_ID, TRUST_DOMAIN};
+use nova_local::rules::part::{self, CallGraph, Part};
+use nova_local::rules::{self, peers};
+use nova_local_api::{TENANT, Workload};
 use nova_model::spec::Validator;
 use nova_policy::compile::{sample_vectors, test_vectors};
 use nova_policy::publish::{EngineKind, PublishOptions, build_bundle_with_vectors};
 use nova_policy::spec::RulesSpec;
-use nova_proto::local::{TENANT, Workload};
 
-use self::part::{CallGraph, Part};
 use self::serials::Serials;
-use crate::config::{self, KEY_ID, NODE_ID, TRUST_DOMAIN};
-use crate::home::{Home, write_private};
-use crate::{peers, rules};
 
 const LIFETIME: Duration = Duration::from_secs(24 * 3600);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 3600);
@@ -67,8 +66,8 @@ struct SignedFile {
 
 /// Checks that the pod and the rules of a new or changed workload, and the grants of others to it, compile and pass
 /// their self-test. `all` is in order of creation, and may lack `workload` or have its previous version.
-pub fn check(workload: &Workload, all: &[&Workload]) -> anyhow::Result<()> {
-    Validator::new(TRUST_DOMAIN).validate(config::pod(workload))?;
+pub(crate) fn check(workload: &Workload, all: &[&Workload]) -> anyhow::Result<()> {
+    Validator::new(TRUST_DOMAIN).validate(pod::spec(workload))?;
     peers::check_rule_count(workload, all)?;
     rules::check(workload)?;
     rules::mcp::check_networks(workload)?;
@@ -89,15 +88,6 @@ pub fn check(workload: &Workload, all: &[&Workload]) -> anyhow::Result<()> {
     let vectors = if workload.networks.is_empty() { test_vectors(&data) } else { sample_vectors(&data) };
     Policy::dangerous_unsigned(data, vectors)?.self_test()?;
     Ok(())
-}
-
-/// Returns the policy that the workload `name` has while it and its callers run, to explain its calls.
-pub fn preview(name: &str, all: &[Workload]) -> anyhow::Result<Policy> {
-    let all: Vec<_> = all.iter().collect();
-    let workload = all.iter().find(|workload| workload.name == name).context("the workload has just been removed")?;
-
-    let part = CallGraph::new(&all, &all).source(workload).compile();
-    Ok(Policy::dangerous_unsigned(part.data, Vec::new())?)
 }
 
 /// Checks the CAs of all forwards against each other. If two had one key, a supervisor would trust none.

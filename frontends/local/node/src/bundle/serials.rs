@@ -9,10 +9,9 @@ use std::sync::{Mutex, PoisonError};
 
 use nova_bundle::MAX_COMPRESSED;
 use nova_daemon::file_watch;
+use nova_local::home::{Home, write_private};
 use nova_policy::controller::StoredBundle;
 use serde::{Deserialize, Serialize};
-
-use crate::home::{Home, write_private};
 
 const COUNTER_FILE: &str = "node/bundle.json";
 const BLOCK_LEN: u64 = 100;

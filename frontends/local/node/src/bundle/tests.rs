@@ -4,11 +4,12 @@ use nova_bundle::KeyPair;
 use nova_engine::Evaluator;
 use nova_engine::engine::VECTORS_FILE;
 use nova_engine::input::Input;
-use nova_proto::local::{ExposedPort, Forward, ForwardedPort, NetworkMembership, Secret, ServiceNames};
+use nova_local::grant;
+use nova_local::rules::preview;
+use nova_local_api::{ExposedPort, Forward, ForwardedPort, NetworkMembership, Secret, ServiceNames};
 use tempfile::TempDir;
 
 use super::*;
-use crate::grant;
 
 fn home() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
@@ -210,7 +211,7 @@ fn network_stays_in_its_scope() {
     let all = [member("db", "b", &[]), member("store", "a", &["db"]), member("web", "a", &[]), foreign, narrowed];
 
     assert_eq!(callers(&preview("store", &all).unwrap(), "store"), ["web"]);
-    assert_eq!(crate::names::resolve("db", &all[2], &all).unwrap().name, "store");
+    assert_eq!(nova_local::names::resolve("db", &all[2], &all).unwrap().name, "store");
 
     let policy = preview("web", &all).unwrap();
     assert!(["db", "store", "narrowed"].iter().all(|host| allows(&policy, "web", host)));
@@ -222,7 +223,7 @@ fn network_alias_diverts_no_granted_host() {
     for text in ["api.example.com", "*.example.com", "*"] {
         let web = Workload { grants: vec![grant::parse(text).unwrap()], ..member("web", "a", &[]) };
         let all = [web, member("db", "a", &["api.example.com", "db.internal"])];
-        assert_eq!(Vec::from_iter(crate::names::aliases(&all[0], &all[1], &all)), ["db", "db.internal"], "{text}");
+        assert_eq!(Vec::from_iter(nova_local::names::aliases(&all[0], &all[1], &all)), ["db", "db.internal"], "{text}");
     }
 }
 

@@ -7,16 +7,18 @@ use std::sync::Arc;
 use anyhow::{anyhow, ensure};
 use nova_agent::guest::GuestDriver;
 use nova_linux::rlimit::hard_limit;
-use nova_proto::local::{Create, Created, Error, ErrorCode, EventKind, Notes, POD_UID_BYTES, Workload};
+use nova_local::grant::{self, join};
+use nova_local::home::StateLock;
+use nova_local::host::file_limit::FileLimit;
+use nova_local::rules::{self, peers};
+use nova_local::shares::SharedPaths;
+use nova_local::{compat, hints, names, profile, records, secret, volume};
+use nova_local_api::{Create, Created, Error, ErrorCode, EventKind, Notes, POD_UID_BYTES, Workload};
 use nova_proto::spec::Runtime;
 
 use super::node::{Node, blocking, failed_precondition, internal, invalid, placement};
 use super::{grants, inputs, remove};
-use crate::file_limit::FileLimit;
-use crate::grant::{self, join};
-use crate::home::StateLock;
-use crate::shares::SharedPaths;
-use crate::{bundle, compat, hints, names, peers, ports, profile, records, rules, secret, volume};
+use crate::{bundle, ports};
 
 pub(super) async fn create(node: &Arc<Node>, request: Create) -> Result<Created, Error> {
     node.defer_if_stopping().await;

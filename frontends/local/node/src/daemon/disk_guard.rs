@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, thread};
 
-use nova_proto::local::Workload;
+use nova_local::disk::{self, Resource, Space};
+use nova_local::volume;
+use nova_local_api::Workload;
+use nova_local_repo::Workspace;
 
 use super::entry::Entry;
 use super::node::Node;
 use super::tracker;
-use crate::disk::{self, Resource, Space};
-use crate::repo::Workspace;
-use crate::volume;
 
 /// Bounds of the interval between checks of the free space. It shrinks as the disk fills.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(50);

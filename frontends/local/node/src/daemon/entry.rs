@@ -3,11 +3,11 @@
 use std::sync::{Arc, OnceLock};
 
 use nova_agent::pods::PodStatus;
-use nova_proto::local::{Error, ErrorCode, Workload, WorkloadStatus};
+use nova_local::hints;
+use nova_local_api::{Error, ErrorCode, Workload, WorkloadStatus};
 use tokio::sync::{Mutex, watch};
 
 use super::publisher::Publisher;
-use crate::hints;
 
 /// A workload of the node.
 pub(super) struct Entry {

@@ -3,13 +3,13 @@
 use std::fs::File;
 
 use nova_agent::pods::FileGuest;
-use nova_proto::local::{Console, Error, OpenFiles, State};
+use nova_local::home::create_private_dir;
+use nova_local_api::{Console, Error, OpenFiles, State};
 use tokio::sync::oneshot;
 
 use super::entry::Entry;
 use super::node::{Node, failed_precondition, internal, placement};
 use super::{lifecycle, tracker};
-use crate::home::create_private_dir;
 
 /// The result of the call. A guest that was booted for it is stopped once this is dropped.
 pub(super) struct Lease {

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use nova_proto::local::{
+use nova_local::rules::{self, peers};
+use nova_local::{grant, pod};
+use nova_local_api::{
     AddGrants, Error, ErrorCode, EventKind, FORWARD_IDENTITY_PREFIX, Forward, ForwardedPort, Grant, JoinNetworks,
     NetworkMembership, Notes, OpenForward, RevokeGrants, State, Workload,
 };
@@ -13,7 +15,7 @@ use super::entry::Entry;
 use super::node::{Node, SUPERVISOR_TIMEOUT, failed_precondition, internal, invalid, placement};
 use super::publisher::Publisher;
 use super::tracker;
-use crate::{bundle, config, grant, peers, rules};
+use crate::bundle;
 
 pub(super) async fn add(node: &Node, AddGrants { id, grants }: AddGrants) -> Result<Notes, Error> {
     grants.iter().try_for_each(grant::validate).map_err(invalid)?;
@@ -182,7 +184,7 @@ fn insert_forward(workload: &mut Workload, request: OpenForward, all: &[&Workloa
 
 /// Gives each target a port number that the workload does not use: its own, or else the highest.
 fn assign_numbers(workload: &Workload, targets: BTreeSet<u16>) -> Result<Vec<ForwardedPort>, Error> {
-    let mut taken: BTreeSet<u64> = config::pod(workload).ports.iter().map(|port| port.port).collect();
+    let mut taken: BTreeSet<u64> = pod::spec(workload).ports.iter().map(|port| port.port).collect();
 
     let mut assigned = Vec::new();
     for target in targets {

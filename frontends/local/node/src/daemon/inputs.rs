@@ -8,13 +8,14 @@ use std::sync::Arc;
 
 use nova_daemon::file_watch::{self, FileVersions};
 use nova_daemon::files::unless_missing;
-use nova_proto::local::Workload;
+use nova_local::home::{Home, create_supervisor_dir, write_private};
+use nova_local::network::NetworkSettings;
+use nova_local::secret::SecretValue;
+use nova_local::{names, pod, trash};
+use nova_local_api::Workload;
 
 use crate::bundle::BundleWriter;
-use crate::home::{Home, create_supervisor_dir, write_private};
-use crate::network::NetworkSettings;
-use crate::secret::SecretValue;
-use crate::{config, names, pki, trash};
+use crate::{config, pki};
 
 /// The host's files that supervisors need, and cannot see from their jails.
 pub(super) const HOSTS: &str = "/etc/hosts";
@@ -150,7 +151,7 @@ impl InputWriter {
         let mut text = String::new();
         for callee in all.iter().filter(|callee| callee.offered_ports().next().is_some()) {
             if self.dedicated.is_none() || served.iter().any(|caller| names::calls(caller, callee)) {
-                let _ = writeln!(text, "{} {}", config::address(callee.host_number), config::host_name(&callee.name));
+                let _ = writeln!(text, "{} {}", pod::address(callee.host_number), pod::host_name(&callee.name));
             }
         }
 

@@ -8,19 +8,20 @@ use nix::sys::signal::Signal::SIGKILL;
 use nova_agent::console;
 use nova_agent::host::path_watch::PathWatch;
 use nova_agent::pods::Phase;
-use nova_model::RestartPolicy;
-use nova_proto::container::{Message, MessageReader};
-use nova_proto::local::{
+use nova_local::{host, profile, trash, volume};
+use nova_local_api::{
     Attach, Console, EndRecordings, Error, ErrorCode, List, Notes, Restart, Signal, Start, State, Stop, Wait,
     WaitCondition, Workload, WorkloadInfo, WorkloadStatus,
 };
+use nova_model::RestartPolicy;
+use nova_proto::container::{Message, MessageReader};
 use nova_proto::spec::Runtime;
 use tokio::time::timeout;
 
 use super::entry::{Entry, Observation};
 use super::node::{Node, SUPERVISOR_TIMEOUT, blocking, failed_precondition, internal, invalid};
 use super::{remove, secrets, tracker};
-use crate::{host, ports, profile, trash, volume};
+use crate::ports;
 
 /// Linux's `SIGRTMAX`.
 const MAX_SIGNAL: u8 = 64;

@@ -9,14 +9,14 @@ use std::time::{Duration, Instant, SystemTime};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use nova_daemon::file_watch::{self, FileVersions};
-use nova_proto::local::Error;
+use nova_local::home::Home;
+use nova_local::trash;
+use nova_local_api::Error;
 use tokio::task::JoinSet;
 
 use super::inputs::{HOSTS, RESOLV_CONF};
 use super::node::{Node, SUPERVISOR_TIMEOUT};
 use super::publisher::Publisher;
-use crate::home::Home;
-use crate::trash;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks for due renewals. It is measured on the wall clock, which keeps running during a suspend.

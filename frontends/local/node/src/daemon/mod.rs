@@ -33,17 +33,18 @@ use std::sync::Arc;
 use anyhow::Context;
 use nova_agent::Agent;
 use nova_daemon::unix::UnixListener;
-use nova_proto::local::Workload;
+use nova_local::home::Home;
+use nova_local::{pid_file, records};
+use nova_local_api::Workload;
 use tokio::task::JoinSet;
 
 use self::node::Node;
 use crate::config::{self, Allocation};
-use crate::home::Home;
-use crate::{pid_file, pki, records, spawn};
+use crate::{pki, session};
 
 /// Runs the daemon on the main thread until it is stopped. Returns at once if another one is running.
 pub fn run(home: &Home) -> anyhow::Result<()> {
-    spawn::detach();
+    session::detach();
     let Some(pid_file) = pid_file::acquire(home)? else { return Ok(()) };
     nova_daemon::logging::init()?;
 

@@ -10,16 +10,16 @@ use futures_util::future::join_all;
 use nova_agent::history::now_ms;
 use nova_agent::pods::PodStatus;
 use nova_agent::{Agent, Placement};
+use nova_local::home::{Home, StateLock};
+use nova_local::{names, pod, records};
+use nova_local_api::{Error, ErrorCode, Event, EventKind, Notes, Workload, WorkloadStatus};
 use nova_model::spec::Validator;
-use nova_proto::local::{Error, ErrorCode, Event, EventKind, Notes, Workload, WorkloadStatus};
 use tokio::sync::{Notify, OwnedMutexGuard, broadcast, watch};
 
 use super::entry::Entry;
 use super::inputs::Snapshot;
 use super::publisher::Publisher;
-use crate::config::{self, Allocation};
-use crate::home::{Home, StateLock};
-use crate::{names, records};
+use crate::config::Allocation;
 
 /// Time allowed for a workload's own supervisor to activate a bundle, on a heavily loaded host.
 pub(super) const SUPERVISOR_TIMEOUT: Duration = Duration::from_secs(120);
@@ -281,7 +281,7 @@ impl Node {
 
 /// Validates a workload as a pod of the agent.
 pub(super) fn placement(workload: &Workload) -> Result<Placement, Error> {
-    Placement::new(&mut Validator::new(config::TRUST_DOMAIN), config::pod(workload)).map_err(invalid)
+    Placement::new(&mut Validator::new(pod::TRUST_DOMAIN), pod::spec(workload)).map_err(invalid)
 }
 
 /// Runs file operations or a long computation without stalling the agent.

@@ -8,14 +8,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use nova_agent::{Agent, SupervisorStatus, shared_name};
+use nova_local::admin;
+use nova_local::home::Home;
+use nova_local_api::{Error, ErrorCode, TENANT};
 use nova_proto::ids::{TenantId, WorkloadId, WorkloadKey};
-use nova_proto::local::{Error, ErrorCode, TENANT};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
 use super::inputs::{InputVersion, InputWriter, Snapshot};
-use crate::admin;
-use crate::home::Home;
 
 /// Interval between checks that an awaited supervisor still has a process.
 const PROCESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);

@@ -7,14 +7,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use nova_agent::pods::Phase;
-use nova_proto::local::{Error, Notes, Remove, State, Workload};
+use nova_local::home::StateLock;
+use nova_local::{admin, profile, records, trash, volume};
+use nova_local_api::{Error, Notes, Remove, State, Workload};
+use nova_local_repo::Workspace;
 
 use super::entry::Entry;
 use super::node::{Node, blocking, failed_precondition, internal};
 use super::{inputs, tracker};
-use crate::home::StateLock;
-use crate::repo::{self, Workspace};
-use crate::{admin, ports, profile, records, trash, volume};
+use crate::ports;
 
 pub(super) async fn remove(node: &Arc<Node>, request: Remove) -> Result<Notes, Error> {
     if node.final_status(&request.id).is_some() {
@@ -74,7 +75,7 @@ async fn check_fetched(node: &Node, entry: &Entry) -> Result<(), Error> {
 
     let home = node.home.clone();
     let workload = entry.workload();
-    let check = blocking(move || repo::check_fetched(&home, &workload).map_err(failed_precondition));
+    let check = blocking(move || nova_local_repo::check_fetched(&home, &workload).map_err(failed_precondition));
     // A guest can make the check slow. The next daemon repeats it.
     let result = tokio::select! {
         biased;

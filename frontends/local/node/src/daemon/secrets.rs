@@ -6,14 +6,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_proto::local::{Error, Notes, Secret, WatchedFile, Workload};
+use nova_local::home::Home;
+use nova_local::secret::{self, SecretValue};
+use nova_local_api::{Error, Notes, Secret, WatchedFile, Workload};
 use tokio::task::JoinSet;
 
 use super::entry::Entry;
 use super::inputs::{self, Snapshot};
 use super::node::{Node, blocking, internal};
-use crate::home::Home;
-use crate::secret::{self, SecretValue};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 

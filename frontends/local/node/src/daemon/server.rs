@@ -1,4 +1,4 @@
-//! The server of the [API](nova_proto::local).
+//! The server of the [API](nova_local_api).
 
 use std::convert::Infallible;
 use std::io;
@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use nix::unistd::geteuid;
 use nova_daemon::unix::{UnixListener, UnixStream};
+use nova_local_api::{Create, Error, Greeting, MAX_REQUEST_LEN, OpenFiles, OpenForward, Request, Watch};
 use nova_proto::admin::Response;
-use nova_proto::local::{Create, Error, Greeting, MAX_REQUEST_LEN, OpenFiles, OpenForward, Request, Watch};
 use serde::Serialize;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::oneshot;

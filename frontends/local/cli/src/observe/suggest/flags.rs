@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use anyhow::{bail, ensure};
 use nova_engine::engine::Policy;
 use nova_engine::explain::{ForecastVerdict, forecast};
-use nova_local::{bundle, names, rules};
-use nova_proto::local::{Destination, Grant, HTTP_PORT, HTTPS_PORT, Workload};
+use nova_local::{names, rules};
+use nova_local_api::{Destination, Grant, HTTP_PORT, HTTPS_PORT, Workload};
 
 use super::calls::{Call, CallLog};
 use super::paths;
@@ -153,6 +153,6 @@ impl Draft {
     fn compile(&self) -> anyhow::Result<Policy> {
         let others = self.all.iter().filter(|other| other.name != self.workload.name);
         let all: Vec<_> = others.cloned().chain([self.granted()]).collect();
-        bundle::preview(&self.workload.name, &all)
+        rules::preview(&self.workload.name, &all)
     }
 }

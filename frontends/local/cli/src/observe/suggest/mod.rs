@@ -24,7 +24,7 @@ use std::ops::ControlFlow;
 use anyhow::Context;
 use nova_local::home::Home;
 use nova_local::records;
-use nova_proto::local::Workload;
+use nova_local_api::Workload;
 use serde_json::json;
 
 use self::calls::CallLog;

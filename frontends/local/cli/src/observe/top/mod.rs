@@ -12,7 +12,7 @@ use anyhow::{Context, ensure};
 use nix::sys::signal::{SigSet, Signal};
 use nova_local::home::Home;
 use nova_local::{pid_file, records};
-use nova_proto::local::{LabelSelector, State, WorkloadInfo};
+use nova_local_api::{LabelSelector, State, WorkloadInfo};
 use ratatui::crossterm::event::{self, KeyCode, KeyEvent, KeyModifiers};
 use ratatui::crossterm::{cursor, execute};
 use serde::Serialize;

@@ -1,0 +1,65 @@
+//! Starts the daemon in the background.
+
+use std::fs::File;
+use std::io::Write;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+
+use anyhow::Context;
+
+use crate::home::{self, Home};
+use crate::host::unit::{self, Manager};
+use crate::network::NetworkSettings;
+use crate::{disk, host};
+
+/// The only variables that the daemons inherit. The rest of the environment may hold secrets.
+const INHERITED_VARIABLES: [&str; 6] =
+    ["NOVA_KERNEL", "NOVA_PATH", "RUST_LOG", "SSL_CERT_FILE", "SSL_CERT_DIR", "TMPDIR"];
+/// Runs its arguments once standard input closes, so that the daemon starts nothing outside its unit.
+const DELAY_SCRIPT: &str = r#"read -r _; exec "$@" < /dev/null"#;
+
+/// Starts `nova node run`, with `node/node.log` as its output. Where systemd runs, it gets its own [unit](mod@unit).
+pub(super) fn spawn(home: &Home) -> anyhow::Result<Child> {
+    disk::adjust_reserves(home);
+    NetworkSettings::capture(home)?;
+    let mut log = File::options().create(true).append(true).open(home.join("node/node.log"))?;
+
+    let mut daemon = host::as_root(std::env::current_exe()?)?;
+    daemon.args(["node", "run"]);
+
+    let mut command = background_command(home, Path::new("/bin/sh"), &log)?;
+    command.args(["-c", DELAY_SCRIPT, "sh"]).arg(daemon.get_program()).args(daemon.get_args());
+    let mut child = command.stdin(Stdio::piped()).spawn().context("failed to start the node")?;
+
+    // A node without a unit refuses limits for containers, and `nova doctor` reports it.
+    if let Err(error) = move_to_unit(home, child.id(), &log) {
+        let _ = writeln!(log, "nova: warning: failed to set up the node's systemd unit: {error:#}");
+    }
+
+    drop(child.stdin.take());
+    Ok(child)
+}
+
+fn move_to_unit(home: &Home, pid: u32, log: &File) -> anyhow::Result<()> {
+    let Some(manager) = Manager::find() else { return Ok(()) };
+    let cgroup = manager.adopt(home.dir(), pid)?;
+
+    if !manager.outlives_logout() && unit::is_in_login_session() {
+        let mut holder = background_command(home, &std::env::current_exe()?, log)?;
+        holder.arg0("nova").args(["node", "hold-session"]).arg(&cgroup);
+        holder.spawn().context("failed to keep the login session open")?;
+    }
+
+    unit::divide(&cgroup, pid).with_context(|| format!("failed to create cgroups in {}", cgroup.display()))
+}
+
+fn background_command(home: &Home, program: &Path, log: &File) -> anyhow::Result<Command> {
+    let inherited = INHERITED_VARIABLES.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
+
+    let mut command = Command::new(program);
+    command.current_dir("/").env_clear().envs(inherited);
+    command.env(home::VARIABLE, home.dir()).env("PATH", std::env::join_paths(host::search_path())?);
+    command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log.try_clone()?);
+    Ok(command)
+}

@@ -1,0 +1,203 @@
+//! The directory that holds all of nova's state.
+//!
+//! | Path | Contents |
+//! |---|---|
+//! | `images/`, `volumes/`, `containers/` | The node agent's state directory |
+//! | `workloads/` | One [record](crate::records) per workload |
+//! | `workspaces/` | The workloads' copies of repositories |
+//! | `profiles/` | Approved syscall profiles, by image |
+//! | `shares.json`, `approvals.json` | Paths that were [shared](crate::shares); the access of Compose projects |
+//! | `serve/NAME/` | The socket of `nova serve`, and its names for containers, networks and volumes |
+//! | `declared-volumes/` | The names that were given to `nova volume create` |
+//! | `trash/` | Files that are [being deleted](crate::trash) |
+//! | `projects.json`, `volumes.json` | The directory of each [project](crate::projects); the project of each [volume](crate::volume) |
+//! | `node/` | Keys, secrets, configuration, the bundle and the daemons' logs |
+//! | `run/`, `guests/` | The node agent's run directory and guest root |
+
+use std::fs::{self, DirBuilder, File};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+use nix::unistd::geteuid;
+use nova_daemon::files::{self, FileMode, ReplaceOptions};
+use nova_images::store::ImageStore;
+use nova_launcher::Role;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::host::file_system;
+
+/// Overrides the location.
+pub const VARIABLE: &str = "NOVA_HOME";
+/// Leaves room for the longest socket path below it within the 107 bytes of `sun_path`.
+const MAX_PATH_LEN: usize = 60;
+
+/// The state directory.
+#[derive(Debug, Clone)]
+pub struct Home(PathBuf);
+
+impl Home {
+    /// Opens the directory, creating it on first use.
+    pub fn open() -> anyhow::Result<Self> {
+        Self::at(&Self::locate()?)
+    }
+
+    /// Returns the path of the directory, which may not exist.
+    pub fn locate() -> anyhow::Result<PathBuf> {
+        let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+        if let Some(dir) = variable(VARIABLE) {
+            return Ok(dir);
+        }
+        if geteuid().is_root() {
+            return Ok("/var/lib/nova".into());
+        }
+        if let Some(dir) = variable("XDG_DATA_HOME") {
+            return Ok(dir.join("nova"));
+        }
+
+        let dir = variable("HOME").context("no state directory: set NOVA_HOME")?;
+        Ok(dir.join(".local/share/nova"))
+    }
+
+    pub fn at(dir: &Path) -> anyhow::Result<Self> {
+        let context = || format!("failed to create {}; set NOVA_HOME to a directory that you own", dir.display());
+
+        if let Err(error) = file_system::check(dir) {
+            bail!("{error}: {}", file_system::REMEDY);
+        }
+
+        // The packaged daemons run as other users, and keep their state below the default of root.
+        let mode = if geteuid().is_root() { 0o711 } else { 0o700 };
+        DirBuilder::new().recursive(true).mode(mode).create(dir).with_context(context)?;
+        let dir = dir.canonicalize().with_context(context)?;
+
+        let metadata = fs::metadata(&dir)?;
+        ensure!(
+            metadata.uid() == geteuid().as_raw() && metadata.mode() & 0o022 == 0,
+            "{} can be modified by other users: run `chmod go-w` on it, or set NOVA_HOME to a directory that you own",
+            dir.display()
+        );
+        ensure!(
+            dir.to_str().is_some_and(|path| path.len() <= MAX_PATH_LEN && !path.contains([',', '{'])),
+            "{} cannot hold sockets: set NOVA_HOME to a path of at most {MAX_PATH_LEN} bytes, without `,` or `{{`",
+            dir.display()
+        );
+
+        for private in ["workloads", "profiles", "node"] {
+            create_private_dir(&dir.join(private))?;
+        }
+
+        Ok(Self(dir))
+    }
+
+    pub fn dir(&self) -> &Path {
+        &self.0
+    }
+
+    pub fn join(&self, path: impl AsRef<Path>) -> PathBuf {
+        self.0.join(path)
+    }
+
+    /// Returns the path of the [API](nova_local_api) socket, which no jail or share contains.
+    pub fn api_socket(&self) -> PathBuf {
+        self.join("node/api.sock")
+    }
+
+    pub fn images(&self) -> ImageStore {
+        ImageStore::new(&self.join("images"))
+    }
+
+    /// Returns the directory of a pod's writable layer, log, status and console socket.
+    pub fn container_dir(&self, pod_uid: &str) -> PathBuf {
+        self.join("containers").join(pod_uid)
+    }
+
+    /// Returns the empty file that marks a container directory which only a copy of files has created.
+    pub fn unstarted_marker(&self, pod_uid: &str) -> PathBuf {
+        self.container_dir(pod_uid).join("unstarted")
+    }
+
+    /// Returns whether a pod's files show that it has been started.
+    pub fn was_started(&self, pod_uid: &str) -> bool {
+        self.container_dir(pod_uid).exists() && !self.unstarted_marker(pod_uid).exists()
+    }
+
+    /// Reads a JSON file, or returns the default if there is none.
+    pub fn read_json<T: DeserializeOwned + Default>(&self, name: &str) -> anyhow::Result<T> {
+        let context = || format!("failed to read {}; repair or delete the file", self.join(name).display());
+        match fs::read(self.join(name)) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(T::default()),
+            Err(error) => Err(error).with_context(context),
+            Ok(text) => serde_json::from_slice(&text).with_context(context),
+        }
+    }
+
+    pub fn write_json(&self, _lock: &StateLock, name: &str, value: &impl Serialize) -> anyhow::Result<()> {
+        let json = serde_json::to_vec_pretty(value)?;
+        write_private(&self.join(name), &json)?;
+        Ok(())
+    }
+
+    /// Waits for exclusive access to the images, volumes, profiles and approvals. The daemon holds it while it adds or
+    /// deletes a record, so that no command deletes the files of a new workload.
+    pub fn lock(&self) -> anyhow::Result<StateLock> {
+        let path = self.join("node/state.lock");
+        let context = || format!("failed to lock {}", path.display());
+
+        let file = File::create(&path).with_context(context)?;
+        file.lock().with_context(context)?;
+        Ok(StateLock { _file: file })
+    }
+}
+
+/// Proof of [`Home::lock`]. The lock is not reentrant.
+#[derive(Debug)]
+pub struct StateLock {
+    _file: File,
+}
+
+pub fn create_private_dir(dir: &Path) -> anyhow::Result<()> {
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    created.with_context(|| format!("failed to create {}", dir.display()))
+}
+
+/// Creates a directory for a supervisor's jail.
+pub fn create_supervisor_dir(dir: &Path) -> anyhow::Result<()> {
+    create_private_dir(dir)?;
+    give_to_supervisors(dir)
+}
+
+/// Makes the supervisors' user the owner of `path` and its contents. Only on a root node do they have their own user.
+pub fn give_to_supervisors(path: &Path) -> anyhow::Result<()> {
+    let Some(user) = Role::Supervisor.default_user() else { return Ok(()) };
+    let context = || format!("failed to change the owner of {}", path.display());
+
+    let metadata = path.symlink_metadata().with_context(context)?;
+    if metadata.uid() == user {
+        return Ok(());
+    }
+
+    // The directory comes last, so that no supervisor can change it meanwhile.
+    if metadata.is_dir() {
+        for entry in fs::read_dir(path).with_context(context)? {
+            give_to_supervisors(&entry?.path())?;
+        }
+    }
+    lchown(path, Some(user), Some(user)).with_context(context)
+}
+
+/// Atomically and durably replaces `path` with a file of mode 0600, which belongs to the supervisors if its directory
+/// does. Returns whether the contents changed.
+pub fn write_private(path: &Path, contents: &[u8]) -> anyhow::Result<bool> {
+    if fs::read(path).is_ok_and(|current| current == contents) {
+        return Ok(false);
+    }
+
+    let dir_owner = files::parent_dir(path).metadata().ok().map(|dir| dir.uid());
+    let user = Role::Supervisor.default_user().filter(|user| Some(*user) == dir_owner);
+
+    let options = ReplaceOptions { mode: FileMode::Exact(0o600), owner: user.zip(user), ..Default::default() };
+    files::replace(path, contents, options).with_context(|| format!("failed to write {}", path.display()))?;
+    Ok(true)
+}

@@ -1,0 +1,34 @@
+//! The code that the local node shares with its clients.
+//!
+//! | Subject | Modules |
+//! |---|---|
+//! | The state directory | [`home`], [`disk`], [`trash`], [`pid_file`] |
+//! | A view of it that needs no daemon | [`records`], [`offline`], [`volume`], [`projects`], [`profile`] |
+//! | Calls to the node | [`client`], [`files`], [`admin`] |
+//! | A workload's settings | [`compat`], [`grant`], [`names`], [`secret`], [`shares`] |
+//! | Their translation | [`pod`], [`rules`] |
+//! | The host | [`host`], [`network`] |
+
+pub mod admin;
+pub mod client;
+pub mod compat;
+pub mod disk;
+pub mod files;
+pub mod grant;
+pub mod hints;
+pub mod home;
+pub mod host;
+pub mod names;
+pub mod network;
+pub mod offline;
+pub mod pid_file;
+pub mod pki;
+pub mod pod;
+pub mod profile;
+pub mod projects;
+pub mod records;
+pub mod rules;
+pub mod secret;
+pub mod shares;
+pub mod trash;
+pub mod volume;

@@ -1,0 +1,192 @@
+//! Workload records: what the user asked for, one JSON file per workload.
+//!
+//! Commands also read them, so that they can name a workload and show its logs while the node is stopped.
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::net::Ipv4Addr;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, bail, ensure};
+use nova_local_api::Workload;
+
+use crate::grant::join;
+use crate::home::{Home, write_private};
+use crate::projects::ProjectDirs;
+use crate::trash;
+
+/// The extension of a record that is being removed. Renaming a file needs no free space.
+const REMOVED: &str = "removed";
+
+/// Returns all records, oldest first, including those being removed.
+pub fn all(home: &Home) -> anyhow::Result<Vec<Workload>> {
+    let mut workloads = Vec::new();
+    for entry in fs::read_dir(home.join("workloads"))? {
+        let path = entry?.path();
+        let Some(extension) = path.extension().filter(|it| *it == "json" || *it == REMOVED) else { continue };
+
+        let text = match fs::read(&path) {
+            // The daemon has just removed it.
+            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+            text => text.with_context(|| format!("failed to read {}", path.display()))?,
+        };
+
+        let pod_uid = path.file_stem().unwrap_or_default().to_string_lossy();
+        let workload = match parse(&text, &pod_uid) {
+            Ok(workload) => workload,
+            Err(error) => recover(home, &pod_uid, &path, &error),
+        };
+        workloads.push(Workload { is_removed: extension == REMOVED, ..workload });
+    }
+
+    workloads.sort_by_key(|workload| workload.created_at);
+    Ok(workloads)
+}
+
+fn parse(text: &[u8], pod_uid: &str) -> anyhow::Result<Workload> {
+    let workload: Workload = serde_json::from_slice(text)?;
+    ensure!(workload.pod_uid == pod_uid && !workload.name.is_empty(), "no name, or the wrong ID");
+    Ok(workload)
+}
+
+/// Rebuilds enough of a damaged record to list, stop and remove the workload.
+fn recover(home: &Home, pod_uid: &str, path: &Path, error: &anyhow::Error) -> Workload {
+    let mut workload = Workload { name: pod_uid.to_owned(), pod_uid: pod_uid.to_owned(), ..Workload::default() };
+    if let Some(pod) = nova_agent::pods::stored_spec(&home.join("run"), pod_uid) {
+        let address = pod.workload_ip.parse().unwrap_or(Ipv4Addr::UNSPECIFIED);
+        let [.., high, low] = address.octets();
+
+        workload.name = pod.workload_id;
+        workload.host_number = u16::from_be_bytes([high, low]);
+        workload.guest = pod.guest.unwrap_or_default();
+        workload.is_supervised = pod.image_digest.is_some();
+        workload.is_dedicated = pod.isolation.is_some();
+        workload.max_connections = pod.limits.get("max_connections").and_then(serde_json::Value::as_u64);
+    }
+
+    let path = path.display();
+    workload.damage = Some(format!(
+        "{path} is damaged ({error}): repair it and restart the node, or delete the workload with `nova rm -f {}`",
+        workload.name
+    ));
+    workload
+}
+
+/// Returns the records that need their image and volumes. A removal on a full disk releases these early.
+pub fn with_storage(home: &Home) -> anyhow::Result<Vec<Workload>> {
+    let has_storage = |workload: &Workload| !workload.is_removed || home.container_dir(&workload.pod_uid).exists();
+    Ok(all(home)?.into_iter().filter(has_storage).collect())
+}
+
+/// Returns the records that are not being removed, oldest first.
+pub fn list(home: &Home) -> anyhow::Result<Vec<Workload>> {
+    Ok(all(home)?.into_iter().filter(|workload| !workload.is_removed).collect())
+}
+
+/// Like [`lookup`], and fails if there is none.
+pub fn find(home: &Home, name: &str) -> anyhow::Result<Workload> {
+    find_in(home, &list(home)?, name)
+}
+
+/// Like [`find`], among records that have been read.
+pub fn find_in(home: &Home, all: &[Workload], name: &str) -> anyhow::Result<Workload> {
+    select(home, all, name)?.with_context(|| format!("no workload {name:?}: see `nova ps --all`"))
+}
+
+/// Returns the workload with this name or pod UID, or else the service of this name. In a project's directory,
+/// only that project's services count, except by their `container_name`.
+///
+/// # Errors
+/// Fails if the name is ambiguous.
+pub fn lookup(home: &Home, name: &str) -> anyhow::Result<Option<Workload>> {
+    select(home, &list(home)?, name)
+}
+
+/// Like [`lookup`], among records that have been read.
+pub fn select(home: &Home, all: &[Workload], name: &str) -> anyhow::Result<Option<Workload>> {
+    let exact = all.iter().find(|workload| workload.pod_uid == name);
+    let exact = exact.or_else(|| all.iter().find(|workload| workload.name == name));
+    if exact.is_some_and(|workload| workload.project.is_none() || workload.pod_uid == name) {
+        return Ok(exact.cloned());
+    }
+
+    let dirs = ProjectDirs::load(home)?;
+    let current = dirs.current();
+    let is_in_scope = |workload: &Workload| is_in(workload, &current) || (current.is_empty() && exact.is_none());
+    let is_service = |workload: &Workload| {
+        let is_named = workload.short_name().eq_ignore_ascii_case(name) || has_container_name(workload, name);
+        is_named && is_in_scope(workload)
+    };
+
+    // Another project's `container_name` must not capture a command for one of these services.
+    let mut found: Vec<_> = all.iter().filter(|workload| workload.name == name || is_service(workload)).collect();
+    if found.is_empty() {
+        found.extend(all.iter().filter(|workload| has_container_name(workload, name)));
+    }
+
+    if found.len() > 1 {
+        let choices = found.iter().map(|it| if it.name == name { &it.pod_uid } else { &it.name });
+        bail!("{name} is ambiguous: use {}", join(choices, " or "));
+    }
+
+    Ok(found.into_iter().next().cloned())
+}
+
+/// Like [`select`], but accepts the name of a service only in its project's directory.
+pub fn select_nearby(home: &Home, all: &[Workload], name: &str) -> anyhow::Result<Option<Workload>> {
+    let dirs = ProjectDirs::load(home)?;
+    let is_exact = all.iter().any(|it| it.name == name || it.pod_uid == name || has_container_name(it, name));
+    if is_exact || !dirs.current().is_empty() { select(home, all, name) } else { Ok(None) }
+}
+
+fn has_container_name(workload: &Workload, name: &str) -> bool {
+    let own = workload.service.as_ref().and_then(|service| service.container_name.as_ref());
+    own.is_some_and(|own| own.eq_ignore_ascii_case(name))
+}
+
+fn is_in(workload: &Workload, projects: &[&str]) -> bool {
+    workload.project.as_deref().is_some_and(|project| projects.contains(&project))
+}
+
+/// Writes the record.
+pub fn save(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+    if let Some(damage) = &workload.damage {
+        bail!("{damage}");
+    }
+
+    let path = if workload.is_removed { removed_path(home, workload) } else { path(home, workload) };
+    let json = serde_json::to_vec_pretty(workload)?;
+    write_private(&path, &json)?;
+    Ok(())
+}
+
+/// Durably marks the saved record as removed, or clears the mark.
+pub fn set_removed(home: &Home, workload: &Workload, is_removed: bool) -> anyhow::Result<()> {
+    let live = path(home, workload);
+    let removed = removed_path(home, workload);
+    let (from, to) = if is_removed { (live, removed) } else { (removed, live) };
+
+    match rename_record(home, &from, &to) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        renamed => renamed.with_context(|| format!("failed to rename {}", from.display())),
+    }
+}
+
+/// Deletes a record that is marked as removed.
+pub fn delete(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+    trash::remove_tree(&removed_path(home, workload))
+}
+
+fn removed_path(home: &Home, workload: &Workload) -> PathBuf {
+    path(home, workload).with_extension(REMOVED)
+}
+
+fn path(home: &Home, workload: &Workload) -> PathBuf {
+    home.join("workloads").join(format!("{}.json", workload.pod_uid))
+}
+
+/// Renames a record, and syncs its directory.
+fn rename_record(home: &Home, from: &Path, to: &Path) -> io::Result<()> {
+    fs::rename(from, to)?;
+    fs::File::open(home.join("workloads"))?.sync_all()
+}

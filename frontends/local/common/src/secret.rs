@@ -1,0 +1,128 @@
+//! The values of secrets, and the files that they are read from. No error quotes a value.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+
+use anyhow::{Context, bail, ensure};
+use nova_local_api::{Secret, WatchedFile, Workload};
+use zeroize::Zeroizing;
+
+use crate::home::Home;
+use crate::rules::plan;
+use crate::shares::{self, SharedPaths};
+
+/// The supervisor's limit, in bytes.
+const MAX_VALUE_LEN: usize = 16 * 1024;
+/// Leaves room for a line break, and for one byte that shows the value to be too long.
+const MAX_READ_LEN: usize = MAX_VALUE_LEN + 3;
+/// The variable in which `git -c` passes on settings. With `GIT_CONFIG_COUNT`, Git would fail under agents that remove
+/// every variable with `KEY` in its name.
+const GIT_CONFIG_VARIABLE: &str = "GIT_CONFIG_PARAMETERS";
+
+/// The value of a secret.
+pub type SecretValue = Zeroizing<Vec<u8>>;
+
+/// Reads a value, without its final line break.
+///
+/// # Errors
+/// Fails unless it is one non-empty line of at most 16 KiB of printable ASCII.
+pub fn read_value(source: impl Read) -> anyhow::Result<SecretValue> {
+    let mut value = Zeroizing::new(Vec::with_capacity(MAX_READ_LEN));
+    io::copy(&mut source.take(MAX_READ_LEN as u64), &mut *value)?;
+
+    for terminator in [b'\n', b'\r'] {
+        value.pop_if(|last| *last == terminator);
+    }
+
+    ensure!(!value.is_empty(), "the value is empty");
+    ensure!(
+        value.len() <= MAX_VALUE_LEN && value.iter().all(|byte| (b' '..=b'~').contains(byte)),
+        "the value must be one line of at most {MAX_VALUE_LEN} printable ASCII characters, since it is sent in a header"
+    );
+    Ok(value)
+}
+
+/// Returns the text that the app gets instead of the value.
+pub fn placeholder(secret: &Secret) -> String {
+    format!("{}{}", nova_model::PLACEHOLDER, secret.placeholder_name())
+}
+
+/// Makes Git answer a host's request for a password with the placeholder of that host's first secret.
+pub fn configure_git(workload: &mut Workload) {
+    let mut settings = Vec::new();
+    for secret in workload.secrets.iter().filter(|secret| secret.headers.contains("authorization")) {
+        let helper = format!("!f() {{ test $1 != get || echo password={}; }}; f", placeholder(secret));
+        for host in &secret.hosts {
+            for port in plan::https_ports(&workload.grants, host) {
+                settings.push(format!("'credential.https://{host}:{port}.username=x-access-token'"));
+                settings.push(format!("'credential.https://{host}:{port}.helper={helper}'"));
+            }
+        }
+    }
+
+    if !settings.is_empty() {
+        settings.extend(workload.guest.env.remove(GIT_CONFIG_VARIABLE));
+        workload.guest.env.insert(GIT_CONFIG_VARIABLE.to_owned(), settings.join(" "));
+    }
+}
+
+/// Checks that `workload` cannot write to the file of any secret, and that `others` cannot write to its own.
+pub fn check_files(workload: &Workload, others: &[&Workload]) -> anyhow::Result<()> {
+    for path in files(workload) {
+        check_not_shared(path, &[workload])?;
+        check_not_shared(path, others)?;
+    }
+
+    for other in others {
+        for path in files(other) {
+            check_not_shared(path, &[workload]).with_context(|| format!("a share has a secret of {}", other.name))?;
+        }
+    }
+    Ok(())
+}
+
+/// Opens the current file of one of `owner`'s secrets, after the same checks as at its creation.
+///
+/// `first_read` is its real path at that time, which the user may have approved.
+pub fn reopen(
+    home: &Home,
+    file: &WatchedFile,
+    first_read: Option<&Path>,
+    owner: &Workload,
+    all: &[&Workload],
+) -> anyhow::Result<File> {
+    let shared = SharedPaths::load(home)?.with_work_dir(&file.work_dir).with_mounts(&owner.guest.mounts);
+    let real = shared.resolve(&file.path)?;
+    check_not_shared(&real, all)?;
+
+    // A `git pull` can point a symlink at the project's `.env`.
+    ensure!(
+        first_read == Some(&real) || !shared.has_untrusted_link(&file.path)?,
+        "{} now leads to {}, through a symlink in a checkout: restore it, or create the workload again",
+        file.path.display(),
+        real.display()
+    );
+
+    shares::open_regular(&real).with_context(|| format!("failed to open {}", real.display()))
+}
+
+/// Returns the real paths from which the workload's secrets were first read.
+pub fn files(workload: &Workload) -> impl Iterator<Item = &Path> {
+    workload.secrets.iter().filter_map(|secret| secret.file.as_deref())
+}
+
+/// A workload that can replace a secret can have requests sent with an attacker's key.
+fn check_not_shared(real: &Path, workloads: &[&Workload]) -> anyhow::Result<()> {
+    for workload in workloads {
+        if let Some(share) = workload.writable_shares().find(|share| real.starts_with(share)) {
+            bail!(
+                "{} could read and replace the secret in {} through the writable share {}: move the file out of it",
+                workload.name,
+                real.display(),
+                share.display()
+            );
+        }
+    }
+    Ok(())
+}
