@@ -11,6 +11,7 @@
 
 pub mod blobs;
 pub mod cpio;
+#[path = "../../frontends/local/build/src/dockerfile/mod.rs"]
 pub mod dockerfile;
 mod elf;
 pub mod flatten;

@@ -8,14 +8,22 @@
 //!
 //! The builder has no share and no registry login. A `RUN` step may take it over, so all of its output is untrusted.
 
+#[path = "../../../build/src/base.rs"]
 mod base;
+#[path = "../../../build/src/builder.rs"]
 mod builder;
 mod command;
+#[path = "../../../build/src/console.rs"]
 mod console;
+#[path = "../../../build/src/context.rs"]
 mod context;
+#[path = "../../../build/src/environment.rs"]
 mod environment;
+#[path = "../../../build/src/job.rs"]
 mod job;
+#[path = "../../../build/src/log.rs"]
 mod log;
+#[path = "../../../build/src/secrets.rs"]
 mod secrets;
 
 pub(crate) use self::builder::{CACHE_VOLUME_PREFIX, builder_workload, cache_volume};

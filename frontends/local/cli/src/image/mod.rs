@@ -1,14 +1,24 @@
 //! Pulls, lists and removes images.
 
+#[path = "../../../registry/src/error.rs"]
 mod error;
+#[path = "../../../registry/src/import.rs"]
 mod import;
+#[path = "../../../registry/src/local.rs"]
 mod local;
+#[path = "../../../registry/src/login.rs"]
 mod login;
+#[path = "../../../registry/src/progress.rs"]
 mod progress;
+#[path = "../../../registry/src/registry.rs"]
 mod registry;
+#[path = "../../../registry/src/remote.rs"]
 mod remote;
+#[path = "../../../registry/src/retry.rs"]
 mod retry;
+#[path = "../../../registry/src/tls.rs"]
 mod tls;
+#[path = "../../../registry/src/transport.rs"]
 mod transport;
 
 use std::fs::File;

@@ -6,6 +6,7 @@
 //! ```
 
 pub(crate) mod manage;
+#[path = "../../../client/src/preset.rs"]
 mod preset;
 pub(crate) mod yaml;
 

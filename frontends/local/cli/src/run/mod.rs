@@ -1,6 +1,7 @@
 //! `nova run`: turns flags into a workload, has the node create and start it, and waits for it.
 
 pub(crate) mod args;
+#[path = "../../../client/src/exposure.rs"]
 pub(crate) mod exposure;
 mod networks;
 mod settings;

@@ -13,22 +13,22 @@ use nova_local_api::{Grant, Workload};
 use super::parse_ignored_host;
 
 pub(super) const BUILT_IN: [(&str, &str); 16] = [
-    ("alpine", include_str!("../../presets/alpine.txt")),
-    ("anthropic", include_str!("../../presets/anthropic.txt")),
-    ("apt", include_str!("../../presets/apt.txt")),
-    ("cargo", include_str!("../../presets/cargo.txt")),
-    ("conda", include_str!("../../presets/conda.txt")),
-    ("gemini", include_str!("../../presets/gemini.txt")),
-    ("github-read", include_str!("../../presets/github-read.txt")),
-    ("go", include_str!("../../presets/go.txt")),
-    ("huggingface", include_str!("../../presets/huggingface.txt")),
-    ("maven", include_str!("../../presets/maven.txt")),
-    ("mistral", include_str!("../../presets/mistral.txt")),
-    ("npm", include_str!("../../presets/npm.txt")),
-    ("openai", include_str!("../../presets/openai.txt")),
-    ("openrouter", include_str!("../../presets/openrouter.txt")),
-    ("pypi", include_str!("../../presets/pypi.txt")),
-    ("rubygems", include_str!("../../presets/rubygems.txt")),
+    ("alpine", include_str!("../presets/alpine.txt")),
+    ("anthropic", include_str!("../presets/anthropic.txt")),
+    ("apt", include_str!("../presets/apt.txt")),
+    ("cargo", include_str!("../presets/cargo.txt")),
+    ("conda", include_str!("../presets/conda.txt")),
+    ("gemini", include_str!("../presets/gemini.txt")),
+    ("github-read", include_str!("../presets/github-read.txt")),
+    ("go", include_str!("../presets/go.txt")),
+    ("huggingface", include_str!("../presets/huggingface.txt")),
+    ("maven", include_str!("../presets/maven.txt")),
+    ("mistral", include_str!("../presets/mistral.txt")),
+    ("npm", include_str!("../presets/npm.txt")),
+    ("openai", include_str!("../presets/openai.txt")),
+    ("openrouter", include_str!("../presets/openrouter.txt")),
+    ("pypi", include_str!("../presets/pypi.txt")),
+    ("rubygems", include_str!("../presets/rubygems.txt")),
 ];
 /// A host with so many other uses that a call to it does not point to its preset.
 const GENERAL_HOST: &str = "storage.googleapis.com";
