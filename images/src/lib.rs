@@ -11,8 +11,6 @@
 
 pub mod blobs;
 pub mod cpio;
-#[path = "../../frontends/local/build/src/dockerfile/mod.rs"]
-pub mod dockerfile;
 mod elf;
 pub mod flatten;
 mod member;

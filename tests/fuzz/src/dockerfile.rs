@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use nova_images::dockerfile::{IgnoreRules, Template};
+use nova_build::dockerfile::{IgnoreRules, Template};
 
 /// Reads the input as both kinds of file.
 pub fn check(data: &[u8]) {

@@ -6,9 +6,8 @@ use anyhow::Context;
 use nova_images::blobs::hex;
 use nova_images::store::{Image, ImageStore};
 use nova_proto::ids::ImageDigest;
+use nova_registry::sha256;
 use serde_json::{Map, Value, json};
-
-use crate::image::sha256;
 
 // Only Docker's format has `HEALTHCHECK`, `SHELL` and `ONBUILD`. buildah detects the actual compression of a layer.
 const MANIFEST_TYPE: &str = "application/vnd.docker.distribution.manifest.v2+json";
@@ -18,22 +17,22 @@ const EPOCH: &str = "1970-01-01T00:00:00Z";
 const NO_LAYERS: &str = "its layers are not in the cache: pull or load it again";
 
 /// An image of the store, prepared for the builder.
-pub(super) struct BaseImage {
+pub(crate) struct BaseImage {
     /// Its ID in the builder, in hexadecimal.
-    pub(super) id: String,
+    pub(crate) id: String,
     config: Vec<u8>,
     layers: Vec<ImageDigest>,
 }
 
 impl BaseImage {
-    pub(super) fn new(store: &ImageStore, image: &Image) -> anyhow::Result<Self> {
+    pub(crate) fn new(store: &ImageStore, image: &Image) -> anyhow::Result<Self> {
         let layers = store.layers(&image.id)?.context(NO_LAYERS)?;
         let config = complete_history(store.raw_config(&image.id)?, layers.len())?;
         Ok(Self { id: hex(&sha256(&config)).to_owned(), config, layers })
     }
 
     /// Adds the directory `bases/ID` to `archive`.
-    pub(super) fn pack(&self, store: &ImageStore, archive: &mut tar::Builder<impl Write>) -> io::Result<()> {
+    pub(crate) fn pack(&self, store: &ImageStore, archive: &mut tar::Builder<impl Write>) -> io::Result<()> {
         let dir = format!("bases/{}", self.id);
         let mut layers = Vec::new();
         for digest in &self.layers {
@@ -52,7 +51,7 @@ impl BaseImage {
 }
 
 /// Adds an executable file to `archive`.
-pub(super) fn append_bytes(archive: &mut tar::Builder<impl Write>, path: &str, contents: &[u8]) -> io::Result<()> {
+pub(crate) fn append_bytes(archive: &mut tar::Builder<impl Write>, path: &str, contents: &[u8]) -> io::Result<()> {
     append(archive, path, contents.len() as u64, contents)
 }
 

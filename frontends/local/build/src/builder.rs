@@ -5,88 +5,94 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
+use nova_daemon::terminal::escape;
 use nova_images::blobs::hex;
 use nova_local::files::Files;
 use nova_local::home::Home;
 use nova_local::records;
 use nova_local_api::{Attach, Workload};
+use nova_local_client::{Draft, LocalNode, Note, check_boot, create, emulation};
 use nova_model::spec::MountSpec;
 use nova_proto::container::{Message, Process, WindowSize};
+use nova_registry::{PullPolicy, sha256};
 
-use super::console::{Session, TICK_INTERVAL};
-use super::log::BuildLog;
-use crate::observe::DenialNotices;
-use crate::run::{self, Draft};
-use crate::{emulation, image, lifecycle, node, output};
+use crate::console::{Session, TICK_INTERVAL};
+use crate::log::{BuildLog, DenialReporter};
 
 const IMAGE_VARIABLE: &str = "NOVA_BUILDER_IMAGE";
 const DEFAULT_IMAGE: &str = "quay.io/buildah/stable:latest";
 /// Marks a builder. The value is its cache volume.
 const LABEL: &str = "nova.builder";
 /// The start of the name of each cache.
-pub(crate) const CACHE_VOLUME_PREFIX: &str = "build-cache-";
+pub const CACHE_VOLUME_PREFIX: &str = "build-cache-";
 const CACHE_DIR: &str = "/var/lib/containers";
 const SCRIPT: &str = include_str!("builder.sh");
 /// Bounds the memory for the result of a query.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
 
 /// A running builder. It is removed on drop.
-pub(super) struct Builder<'a> {
-    home: &'a Home,
-    pub(super) workload: Workload,
+pub(crate) struct Builder<'a> {
+    node: &'a LocalNode,
+    pub(crate) workload: Workload,
     socket: PathBuf,
     /// The main process only waits for the end of its input, so the builder exits even if this process is killed.
     main: Option<Session>,
     _cache_lock: File,
 }
 
-/// Returns a builder without grants and limits, for [`Draft::from_workload`].
-pub(crate) fn builder_workload() -> Workload {
+/// Returns a builder without grants and limits, for [`Draft::new`].
+pub fn builder_workload() -> Workload {
     let configured = std::env::var(IMAGE_VARIABLE).ok().filter(|name| !name.is_empty());
     Workload { image_name: configured.unwrap_or_else(|| DEFAULT_IMAGE.to_owned()), ..Workload::default() }
 }
 
 /// Returns the name of the volume that holds the cache of `scope`.
-pub(crate) fn cache_volume(scope: &str) -> String {
+pub fn cache_volume(scope: &str) -> String {
     // Long enough that a repository cannot choose a scope that collides with another.
-    format!("{CACHE_VOLUME_PREFIX}{:.24}", hex(&image::sha256(scope.as_bytes())))
+    format!("{CACHE_VOLUME_PREFIX}{:.24}", hex(&sha256(scope.as_bytes())))
 }
 
 impl<'a> Builder<'a> {
     /// Waits for other builds in `scope`, and boots the builder.
-    pub(super) fn start(home: &'a Home, mut draft: Draft, scope: &str, log: &mut BuildLog<'_>) -> anyhow::Result<Self> {
+    pub(crate) fn start(
+        node: &'a LocalNode,
+        mut draft: Draft,
+        scope: &str,
+        denials: &dyn DenialReporter,
+        log: &mut BuildLog<'_>,
+    ) -> anyhow::Result<Self> {
         let volume = cache_volume(scope);
         configure(&mut draft.workload, &volume);
-        emulation::check(home, &draft.workload)?;
+        emulation::check(node, &draft.workload)?;
 
-        let pulled = image::ensure(home, &draft.shared, &draft.workload.image_name, image::PullPolicy::Missing);
+        let pulled = node.puller().ensure(&draft.shared, &draft.workload.image_name, PullPolicy::Missing);
         pulled.with_context(|| format!("the builder image, which {IMAGE_VARIABLE} selects, is unavailable"))?;
 
-        let lock = lock_cache(home, &volume, log)?;
-        remove_abandoned(home, &volume)?;
+        let lock = lock_cache(node.home(), &volume, log)?;
+        remove_abandoned(node, &volume)?;
 
         log.say(&format!("Starting {} with the volume {volume}", draft.workload.name))?;
-        let created = run::create(home, draft)?;
+        let created = create(node, draft)?;
         let workload = created.workload.clone();
-        let mut builder = Self { home, workload, socket: PathBuf::new(), main: None, _cache_lock: lock };
+        let mut builder = Self { node, workload, socket: PathBuf::new(), main: None, _cache_lock: lock };
 
-        log.follow(DenialNotices::open(home, &builder.workload)?);
+        log.follow(denials.follow(&builder.workload)?);
         builder.boot(log).context("failed to start the builder")?;
         Ok(builder)
     }
 
     /// Extracts the archive that `produce` writes into `dir`.
-    pub(super) fn upload(
+    pub(crate) fn upload(
         &self,
         dir: &str,
         produce: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     ) -> anyhow::Result<()> {
-        let files = Files::open(&node::client(self.home), &self.workload.pod_uid)?;
+        let files = Files::open(&self.node.client(), &self.workload.pod_uid)?;
         Ok(files.write(Path::new(dir), false, produce)?)
     }
 
     /// Calls a function of `builder.sh`, and returns its standard output.
-    pub(super) fn query(&self, function: &str, log: &mut BuildLog<'_>) -> anyhow::Result<String> {
+    pub(crate) fn query(&self, function: &str, log: &mut BuildLog<'_>) -> anyhow::Result<String> {
         let mut response = io::Cursor::new(vec![0; MAX_RESPONSE_BYTES].into_boxed_slice());
         let called = self.call(function, Vec::new(), &mut response, log);
         called
@@ -96,7 +102,7 @@ impl<'a> Builder<'a> {
     }
 
     /// Calls a function of `builder.sh`. Its standard error goes to `log`.
-    pub(super) fn call(
+    pub(crate) fn call(
         &self,
         function: &str,
         args: Vec<String>,
@@ -122,15 +128,15 @@ impl<'a> Builder<'a> {
     }
 
     fn boot(&mut self, log: &mut BuildLog<'_>) -> anyhow::Result<()> {
-        lifecycle::boot(self.home, &self.workload, 0)?;
-        self.socket = node::client(self.home).call(Attach { id: self.workload.pod_uid.clone() })?.socket;
+        self.node.boot(&self.workload, 0)?;
+        self.socket = self.node.client().call(Attach { id: self.workload.pod_uid.clone() })?.socket;
 
         let main = self.main.insert(Session::open(&self.socket, &Message::Start(WindowSize::default()))?);
         match main.receive(|| log.tick()) {
-            Ok(Message::Error(text)) => bail!(output::escape(&text)),
+            Ok(Message::Error(text)) => bail!(escape(&text)),
             Ok(_) => Ok(()),
             Err(error) => {
-                lifecycle::check_boot(&self.workload, &lifecycle::status(self.home, &self.workload)?)?;
+                check_boot(&self.workload, &self.node.status(&self.workload)?)?;
                 Err(error)
             }
         }
@@ -140,8 +146,8 @@ impl<'a> Builder<'a> {
 impl Drop for Builder<'_> {
     fn drop(&mut self) {
         self.main = None;
-        if let Err(error) = remove(self.home, &self.workload) {
-            output::note(&format!("nova: {error:#}"));
+        if let Err(error) = remove(self.node, &self.workload) {
+            self.node.note(Note::CleanupFailed(&*error));
         }
     }
 }
@@ -187,24 +193,24 @@ fn lock_cache(home: &Home, volume: &str, log: &mut BuildLog<'_>) -> anyhow::Resu
 }
 
 /// Frees the cache from the builder of a killed command.
-fn remove_abandoned(home: &Home, volume: &str) -> anyhow::Result<()> {
-    for workload in records::with_storage(home)? {
+fn remove_abandoned(node: &LocalNode, volume: &str) -> anyhow::Result<()> {
+    for workload in records::with_storage(node.home())? {
         if workload.guest.mounts.iter().any(|mount| mount.volume.as_deref() == Some(volume)) {
             let name = &workload.name;
             let is_builder = workload.project.is_none() && workload.labels.contains_key(LABEL);
             ensure!(is_builder, "{name} uses the volume {volume}: {}", nova_local::hints::remove_first(name));
-            remove(home, &workload)?;
+            remove(node, &workload)?;
         }
     }
 
     Ok(())
 }
 
-fn remove(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+fn remove(node: &LocalNode, workload: &Workload) -> anyhow::Result<()> {
     // A stop syncs the cache to the disk. It fails if the builder is already gone.
-    if lifecycle::is_active(home, workload)? {
-        let _ = lifecycle::stop_one(home, workload);
+    if node.is_active(workload)? {
+        let _ = node.stop(workload);
     }
 
-    lifecycle::remove(home, workload, true)
+    node.remove(workload, true)
 }

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use nova_proto::container::Message;
 
-pub(super) const TICK_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const TICK_INTERVAL: Duration = Duration::from_secs(1);
 const CHUNK_SIZE: usize = 64 * 1024;
 const STOPPED: &str = "the builder was stopped";
 
 /// A session with one process of the builder.
-pub(super) struct Session {
+pub(crate) struct Session {
     stream: UnixStream,
     /// Bytes that are not yet a complete message.
     received: Vec<u8>,
@@ -21,7 +21,7 @@ pub(super) struct Session {
 }
 
 impl Session {
-    pub(super) fn open(socket: &Path, request: &Message) -> anyhow::Result<Self> {
+    pub(crate) fn open(socket: &Path, request: &Message) -> anyhow::Result<Self> {
         let request = request.encode().context("the build arguments and labels are too long")?;
         let mut stream = UnixStream::connect(socket).context(STOPPED)?;
 
@@ -31,7 +31,7 @@ impl Session {
     }
 
     /// Waits for a message, and calls `tick` about once in each [`TICK_INTERVAL`].
-    pub(super) fn receive(&mut self, mut tick: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<Message> {
+    pub(crate) fn receive(&mut self, mut tick: impl FnMut() -> anyhow::Result<()>) -> anyhow::Result<Message> {
         loop {
             if self.last_tick.elapsed() >= TICK_INTERVAL {
                 self.last_tick = Instant::now();

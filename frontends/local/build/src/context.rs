@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use nova_archive::{EntryKind, Selection, Source};
 use nova_daemon::files::{read_bounded, unless_missing};
-use nova_images::dockerfile::IgnoreRules;
 use nova_images::flatten::clean;
 use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
 use nova_model::spec::MountSpec;
+use nova_registry::decompress;
 
-use crate::image::decompress;
+use crate::dockerfile::IgnoreRules;
 
 const DEFAULT_DOCKERFILES: [&str; 2] = ["Dockerfile", "Containerfile"];
 const IGNORE_FILES: [&str; 2] = [".dockerignore", ".containerignore"];
@@ -23,7 +23,7 @@ const MAX_TEXT_BYTES: u64 = 1 << 20;
 const MAX_ARCHIVE_BYTES: u64 = 32 << 30;
 
 /// The files that `COPY` and `ADD` can read.
-pub(crate) enum BuildContext {
+pub enum BuildContext {
     /// A result of [`SharedPaths::resolve`].
     Directory(PathBuf),
     /// An untrusted tar archive, which may be compressed. Only the builder unpacks it.
@@ -31,16 +31,17 @@ pub(crate) enum BuildContext {
 }
 
 /// The location of a Dockerfile.
-pub(crate) enum Dockerfile {
+pub enum Dockerfile {
     /// `Dockerfile` or `Containerfile` in the context.
     Default,
     /// A path relative to the context. It may lead out of a directory, but not out of an archive.
     Path(PathBuf),
+    /// The text itself.
     Inline(String),
 }
 
 impl BuildContext {
-    pub(super) fn read_dockerfile(&self, dockerfile: &Dockerfile, shared: &SharedPaths) -> anyhow::Result<String> {
+    pub(crate) fn read_dockerfile(&self, dockerfile: &Dockerfile, shared: &SharedPaths) -> anyhow::Result<String> {
         if let Self::Directory(dir) = self {
             ensure!(dir.is_dir(), "the build context {dir:?} is not a directory; clone or unpack it first");
         }
@@ -58,7 +59,7 @@ impl BuildContext {
     }
 
     /// Returns the rules for a directory. The sender of an archive has already chosen its files.
-    pub(super) fn ignore_rules(&self, dockerfile: &Dockerfile, shared: &SharedPaths) -> anyhow::Result<IgnoreRules> {
+    pub(crate) fn ignore_rules(&self, dockerfile: &Dockerfile, shared: &SharedPaths) -> anyhow::Result<IgnoreRules> {
         let own = match dockerfile {
             Dockerfile::Default => Some(Path::new(DEFAULT_DOCKERFILES[0])),
             Dockerfile::Path(path) => Some(path.as_path()),
@@ -74,7 +75,7 @@ impl BuildContext {
     }
 
     /// Writes an archive without the ignored files, the state directory and the real paths `hidden`.
-    pub(super) fn pack(
+    pub(crate) fn pack(
         &self,
         home: &Home,
         rules: &IgnoreRules,

@@ -8,7 +8,7 @@ use std::io::{self, Write};
 
 use serde_json::Value;
 
-use super::base::append_bytes;
+use crate::base::append_bytes;
 
 /// The trust files in the builder.
 const BUILDER_TRUST_DIR: &str = "/run/nova/trust";
@@ -16,7 +16,7 @@ const BUILDER_TRUST_DIR: &str = "/run/nova/trust";
 const STEP_TRUST_DIR: &str = "/dev/nova";
 
 /// Adds the runtime and its files to `archive`. `builder_env` is the output of `env` in the builder.
-pub(super) fn pack(
+pub(crate) fn pack(
     builder_env: &str,
     configured: &BTreeMap<String, String>,
     archive: &mut tar::Builder<impl Write>,

@@ -2,46 +2,50 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::path::PathBuf;
 
 use anyhow::{Context, anyhow, bail};
-use nova_images::dockerfile::{IgnoreRules, Template};
 use nova_images::store::Image;
 use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
 use nova_local::{records, secret};
 use nova_local_api::Workload;
+use nova_local_client::{Draft, LocalNode};
 use oci_spec::image::Arch;
 
-use super::base::{BaseImage, append_bytes};
-use super::builder::Builder;
-use super::context::{BuildContext, Dockerfile};
-use super::environment;
-use super::log::BuildLog;
-use super::secrets::HiddenSecrets;
-use crate::run::Draft;
-use crate::{image, observe};
+use crate::base::{BaseImage, append_bytes};
+use crate::builder::Builder;
+use crate::context::{BuildContext, Dockerfile};
+use crate::dockerfile::{IgnoreRules, Template};
+use crate::environment;
+use crate::log::{BuildLog, BuildOutput};
+use crate::secrets::HiddenSecrets;
 
 // The directories of `builder.sh`.
 const WORK_DIR: &str = "/nova-build";
 const CONTEXT_DIR: &str = "/nova-build/context";
 
 /// The inputs of a build.
-pub(crate) struct BuildSpec {
-    pub(crate) context: BuildContext,
-    pub(crate) dockerfile: Dockerfile,
-    pub(crate) args: BTreeMap<String, String>,
-    pub(crate) target: Option<String>,
+pub struct BuildSpec {
+    /// The files that the steps can read.
+    pub context: BuildContext,
+    /// The steps.
+    pub dockerfile: Dockerfile,
+    /// Values for `ARG`.
+    pub args: BTreeMap<String, String>,
+    /// The stage to build, if not the last.
+    pub target: Option<String>,
     /// The labels of the image.
-    pub(crate) labels: BTreeMap<String, String>,
-    pub(crate) no_cache: bool,
+    pub labels: BTreeMap<String, String>,
+    /// Whether cached steps are repeated.
+    pub no_cache: bool,
     /// Builds with the same scope share a cache, which each can read and poison. They run one at a time.
-    pub(crate) cache_scope: String,
+    pub cache_scope: String,
 }
 
 /// A build whose Dockerfile has been read.
-pub(crate) struct Build {
+pub struct Build {
     spec: BuildSpec,
     dockerfile: Template,
     ignored: IgnoreRules,
@@ -54,17 +58,17 @@ type BaseImages = BTreeMap<String, BaseImage>;
 
 impl Build {
     /// Reads the Dockerfile and `.dockerignore`. Later changes to them have no effect.
-    pub(crate) fn prepare(spec: BuildSpec, shared: &SharedPaths) -> anyhow::Result<Self> {
+    pub fn prepare(spec: BuildSpec, shared: &SharedPaths) -> anyhow::Result<Self> {
         Self::read(spec, shared).map_err(escape)
     }
 
     /// Returns the images that [`Self::run`] resolves. Each is a valid name in a registry.
-    pub(crate) fn base_images(&self) -> &BTreeSet<String> {
+    pub fn base_images(&self) -> &BTreeSet<String> {
         &self.base_images
     }
 
     /// Keeps these secrets out of the image, as well as the builder's own.
-    pub(crate) fn hide(&mut self, secrets: HiddenSecrets) -> anyhow::Result<()> {
+    pub fn hide(&mut self, secrets: HiddenSecrets) -> anyhow::Result<()> {
         self.check_secrets(&secrets)?;
         self.hidden = secrets;
         Ok(())
@@ -72,22 +76,23 @@ impl Build {
 
     /// Builds the image and adds it to the store, without a name.
     ///
-    /// `draft` has the builder's grants, secrets, variables, limits and labels. `output` receives lines of text and is
-    /// flushed every second; an error from it cancels the build. Errors of `resolve` are returned unchanged.
-    pub(crate) fn run(
+    /// `draft` has the builder's grants, secrets, variables, limits and labels.
+    /// Errors of `resolve` are returned unchanged.
+    pub fn run(
         &self,
-        home: &Home,
+        node: &LocalNode,
         draft: Draft,
         resolve: &mut dyn FnMut(&str) -> anyhow::Result<Image>,
-        output: &mut dyn Write,
+        output: &mut BuildOutput<'_>,
     ) -> anyhow::Result<Image> {
+        let home = node.home();
         let mut hidden = self.hidden.clone();
         hidden.add(&draft);
         hidden.files.extend(records::list(home)?.iter().flat_map(secret::files).map(PathBuf::from));
         self.check_secrets(&hidden)?;
 
         let store = home.images();
-        let mut log = BuildLog::new(output);
+        let mut log = BuildLog::new(&mut *output.writer);
 
         let mut bases = BaseImages::new();
         for name in self.base_images() {
@@ -96,17 +101,14 @@ impl Build {
             bases.insert(name.clone(), base);
         }
 
-        let builder = Builder::start(home, draft, &self.spec.cache_scope, &mut log)?;
+        let builder = Builder::start(node, draft, &self.spec.cache_scope, output.denials, &mut log)?;
         let archive = self.execute(home, &builder, &bases, &hidden, &mut log).map_err(escape);
         let workload = builder.workload.clone();
         drop(builder);
 
-        match observe::build_summary(home, &workload) {
-            Ok(summary) => log.say(&summary)?,
-            Err(error) => log.say(&format!("nova: failed to summarize the denials: {error:#}"))?,
-        }
+        log.say(&output.denials.summarize(&workload))?;
 
-        image::import_untrusted(&store, archive?).context("failed to import the built image").map_err(escape)
+        nova_registry::import_untrusted(&store, archive?).context("failed to import the built image").map_err(escape)
     }
 
     fn read(mut spec: BuildSpec, shared: &SharedPaths) -> anyhow::Result<Self> {
@@ -118,7 +120,7 @@ impl Build {
         let dockerfile = Template::parse(&text, &spec.args, &Arch::default().to_string()).context(invalid)?;
         let base_images = dockerfile.base_images(spec.target.as_deref()).context(invalid)?;
         for name in &base_images {
-            image::parse_name(name).context(invalid)?;
+            nova_registry::parse_name(name).context(invalid)?;
         }
 
         Ok(Self { spec, dockerfile, ignored, base_images, hidden: HiddenSecrets::default() })
@@ -158,7 +160,7 @@ impl Build {
         builder.call("build", self.flags(&builder.workload), &mut io::sink(), log).context("the build failed")?;
 
         log.say("Saving the image")?;
-        let saved = image::spool(&home.images(), |archive| builder.call("save", Vec::new(), archive, log));
+        let saved = nova_registry::spool(&home.images(), |archive| builder.call("save", Vec::new(), archive, log));
         saved.context("failed to save the image")
     }
 
@@ -210,5 +212,5 @@ impl Build {
 
 /// Makes an error printable that may quote the context or the builder.
 fn escape(error: anyhow::Error) -> anyhow::Error {
-    anyhow!(image::describe(&error))
+    anyhow!(nova_registry::describe(&error))
 }

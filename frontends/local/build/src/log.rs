@@ -1,35 +1,54 @@
 //! The output of a build, without the control sequences with which a step could alter the terminal.
 
-use std::io::Write;
+use std::io::{self, Write};
 
 use anyhow::Context;
-
-use crate::observe::DenialNotices;
+use nova_local_api::Workload;
 
 /// Longer lines are split.
 const MAX_LINE_BYTES: usize = 16 * 1024;
 const CANCELLED: &str = "the build was cancelled, because its output is closed";
 
+/// The destination of everything that a build has to say.
+pub struct BuildOutput<'a> {
+    /// Receives lines of text, and is flushed every second. An error from it cancels the build.
+    pub writer: &'a mut dyn Write,
+    /// Supplies the lines about denied calls.
+    pub denials: &'a dyn DenialReporter,
+}
+
+/// Describes the calls of a builder that the policy has denied.
+pub trait DenialReporter: Send + Sync {
+    /// Starts to follow the denials of a builder that has yet to boot.
+    fn follow(&self, builder: &Workload) -> io::Result<DenialFeed>;
+
+    /// Returns the summary for a builder that has been removed. It may be empty.
+    fn summarize(&self, builder: &Workload) -> String;
+}
+
+/// A function that returns one line for each denial since its last call.
+pub type DenialFeed = Box<dyn FnMut() -> Vec<String>>;
+
 /// A line-buffered writer for the builder's output and nova's remarks.
-pub(super) struct BuildLog<'a> {
+pub(crate) struct BuildLog<'a> {
     output: &'a mut dyn Write,
     line: Vec<u8>,
     is_after_return: bool,
-    notices: Option<DenialNotices>,
+    notices: Option<DenialFeed>,
 }
 
 impl<'a> BuildLog<'a> {
-    pub(super) fn new(output: &'a mut dyn Write) -> Self {
+    pub(crate) fn new(output: &'a mut dyn Write) -> Self {
         Self { output, line: Vec::new(), is_after_return: false, notices: None }
     }
 
     /// Makes [`Self::tick`] print denials.
-    pub(super) fn follow(&mut self, notices: DenialNotices) {
+    pub(crate) fn follow(&mut self, notices: DenialFeed) {
         self.notices = Some(notices);
     }
 
     /// Prints a remark on lines of its own.
-    pub(super) fn say(&mut self, text: &str) -> anyhow::Result<()> {
+    pub(crate) fn say(&mut self, text: &str) -> anyhow::Result<()> {
         if !self.line.is_empty() {
             self.end_line()?;
         }
@@ -37,7 +56,7 @@ impl<'a> BuildLog<'a> {
         text.lines().try_for_each(|line| self.print(line))
     }
 
-    pub(super) fn copy(&mut self, data: &[u8]) -> anyhow::Result<()> {
+    pub(crate) fn copy(&mut self, data: &[u8]) -> anyhow::Result<()> {
         for &byte in data {
             match byte {
                 b'\n' if self.is_after_return => {}
@@ -56,8 +75,8 @@ impl<'a> BuildLog<'a> {
     }
 
     /// Prints new denials, and fails if the reader has gone.
-    pub(super) fn tick(&mut self) -> anyhow::Result<()> {
-        for notice in self.notices.as_mut().map(DenialNotices::poll).unwrap_or_default() {
+    pub(crate) fn tick(&mut self) -> anyhow::Result<()> {
+        for notice in self.notices.as_mut().map(|poll| poll()).unwrap_or_default() {
             self.print(&notice)?;
         }
 

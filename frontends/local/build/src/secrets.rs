@@ -5,15 +5,14 @@ use std::path::PathBuf;
 
 use memchr::memmem;
 use nova_local::secret::{self, SecretValue};
+use nova_local_client::{Draft, MIN_DISTINCT_SECRET_LEN};
 use zeroize::Zeroizing;
-
-use crate::run::{Draft, MIN_DISTINCT_SECRET_LEN};
 
 /// The secrets that a build must not see.
 #[derive(Clone, Default)]
-pub(crate) struct HiddenSecrets {
+pub struct HiddenSecrets {
     /// The real paths that are left out of the context.
-    pub(super) files: Vec<PathBuf>,
+    pub(crate) files: Vec<PathBuf>,
     values: Vec<NamedValue>,
 }
 
@@ -24,7 +23,7 @@ struct NamedValue {
 }
 
 /// A writer that fails before it completes the value of a secret.
-pub(super) struct SecretScanner<'a, W> {
+pub(crate) struct SecretScanner<'a, W> {
     secrets: &'a HiddenSecrets,
     /// The end of the data so far, in which a value may have begun.
     recent: Zeroizing<Vec<u8>>,
@@ -32,7 +31,8 @@ pub(super) struct SecretScanner<'a, W> {
 }
 
 impl HiddenSecrets {
-    pub(crate) fn add(&mut self, draft: &Draft) {
+    /// Adds the files and values of the secrets of `draft`.
+    pub fn add(&mut self, draft: &Draft) {
         self.files.extend(secret::files(&draft.workload).map(PathBuf::from));
 
         for (secret, (_, value)) in draft.workload.secrets.iter().zip(&draft.secrets) {
@@ -43,12 +43,12 @@ impl HiddenSecrets {
     }
 
     /// Returns the variable of a secret whose value is in `data`.
-    pub(super) fn find(&self, data: &[u8]) -> Option<&str> {
+    pub(crate) fn find(&self, data: &[u8]) -> Option<&str> {
         let found = self.values.iter().find(|secret| memmem::find(data, &secret.value).is_some())?;
         Some(&found.variable)
     }
 
-    pub(super) fn scan<W>(&self, inner: W) -> SecretScanner<'_, W> {
+    pub(crate) fn scan<W>(&self, inner: W) -> SecretScanner<'_, W> {
         SecretScanner { secrets: self, recent: Zeroizing::default(), inner }
     }
 }

@@ -10,28 +10,21 @@ mod build;
 mod compose;
 mod cp;
 mod doctor;
-#[path = "../../client/src/emulation.rs"]
-mod emulation;
 mod events;
 mod image;
 mod kubectl;
 mod lifecycle;
-#[path = "../../client/src/limits.rs"]
-mod limits;
 mod manual;
-#[path = "../../client/src/network.rs"]
-mod network;
 mod node;
 mod observe;
 mod output;
 mod port_forward;
 mod profile;
+mod progress;
 mod ps;
 mod repo;
 mod rules;
 mod run;
-#[path = "../../client/src/secret.rs"]
-mod secret;
 mod serve;
 mod terminal;
 mod usage;

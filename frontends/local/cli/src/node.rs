@@ -9,8 +9,9 @@ use nova_local::client::Client;
 use nova_local::home::Home;
 use nova_local::{admin, pid_file};
 use nova_local_api::{Notes, Ready};
+use nova_local_client::{Callbacks, LocalNode, Note};
 
-use crate::output;
+use crate::{output, progress};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum NodeCommand {
@@ -50,6 +51,11 @@ fn print_status(home: &Home, json: bool) -> anyhow::Result<()> {
     if json { output::print_json(&status) } else { output::print(&(display::format_status(&status) + "\n")) }
 }
 
+/// Returns the node, with its notes and progress going to stderr.
+pub(crate) fn local(home: &Home) -> LocalNode {
+    LocalNode::new(home, Callbacks { on_delay: report_delay, on_note: print_note, on_pull: progress::display })
+}
+
 pub(crate) fn client(home: &Home) -> Client {
     Client::new(home, report_delay)
 }
@@ -57,6 +63,14 @@ pub(crate) fn client(home: &Home) -> Client {
 fn report_delay() {
     static NOTE: Once = Once::new();
     NOTE.call_once(|| output::note("nova: waiting for the node; if this lasts, run `nova doctor` to find the cause"));
+}
+
+fn print_note(note: Note<'_>) {
+    match note {
+        // This names no workload, so a repetition is about another one.
+        Note::ImpliedGrant { .. } => output::note(&format!("nova: {note}")),
+        _ => print_notes(vec![note.to_string()]),
+    }
 }
 
 /// Prints the node's remarks, each once per command.

@@ -6,12 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::ensure;
 use comfy_table::{Table, presets};
-pub(crate) use nova_agent::history::now_ms;
-pub(crate) use nova_daemon::terminal::escape;
 use nova_local_api::Workload;
-use nova_proto::spec::Runtime;
 use serde::Serialize;
 use textwrap::{Options, WordSeparator, WordSplitter, WrapAlgorithm};
+
+pub(crate) use nova_agent::history::now_ms;
+pub(crate) use nova_daemon::terminal::escape;
 
 /// The narrowest supported terminal, and the width at which prose is wrapped in a pipe.
 pub(crate) const MIN_WIDTH: usize = 80;
@@ -68,20 +68,6 @@ pub(crate) fn print_json(value: &impl Serialize) -> anyhow::Result<()> {
 /// Writes a wrapped message to stdout.
 pub(crate) fn say(text: &str) -> anyhow::Result<()> {
     print(&(wrap(text) + "\n"))
-}
-
-/// Explains that the kernel has killed a process of `workload` for lack of memory.
-pub(crate) fn out_of_memory(workload: &Workload) -> String {
-    let name = &workload.name;
-    let setting = if workload.project.is_some() { "mem_limit" } else { "`nova run --memory`" };
-    let limit = match workload.guest.memory_mib {
-        Some(mib) => format!("its limit of {mib} MiB"),
-        None if workload.runtime() == Runtime::Container => {
-            return format!("a process of {name} was killed because the host ran out of memory: stop other programs");
-        }
-        None => "the default limit".to_owned(),
-    };
-    format!("{name} ran out of memory, so a process was killed: raise {limit} with {setting}")
 }
 
 /// Explains that `workload` has reached its time limit.

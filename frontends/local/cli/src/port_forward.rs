@@ -32,7 +32,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use crate::observe::PeerFailures;
-use crate::{lifecycle, node, output};
+use crate::{node, output};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Time allowed for the supervisor to open the ports or to accept a connection, on a heavily loaded host.
@@ -80,7 +80,7 @@ pub(crate) fn run(home: &Home, args: &PortForwardArgs) -> anyhow::Result<()> {
         bail!("{damage}");
     }
 
-    let state = lifecycle::status(home, &workload)?.state;
+    let state = node::local(home).status(&workload)?.state;
     let State::Running { started_at, .. } = state else {
         ensure!(!state.is_active(), "{name} is starting: try again when `nova ps` shows it as up");
         bail!(nova_local::hints::not_running(&workload));
@@ -198,7 +198,7 @@ fn watch_workload(
             output::note(&format!("nova: {failure}"));
         }
 
-        let state = lifecycle::status(home, workload)?.state;
+        let state = node::local(home).status(workload)?.state;
         let is_same_run = matches!(state, State::Running { started_at, .. } if started_at == start);
         ensure!(is_same_run, "{} has stopped, so its ports are no longer forwarded", workload.name);
 

@@ -6,9 +6,10 @@ use anyhow::ensure;
 use nova_agent::guest::Accel;
 use nova_local::home::Home;
 use nova_local_api::{ExposedPort, LabelSelector, Labels, PublishedPort, State, Workload, WorkloadInfo};
+use nova_local_client::out_of_memory;
 use serde::Serialize;
 
-use crate::{lifecycle, output, repo};
+use crate::{node, output, repo};
 
 #[derive(clap::Args)]
 pub(crate) struct PsArgs {
@@ -89,7 +90,7 @@ struct Listing<'a> {
 }
 
 pub(crate) fn run(home: &Home, args: &PsArgs) -> anyhow::Result<()> {
-    let workloads = lifecycle::list(home, &args.filter.selector()?)?;
+    let workloads = node::local(home).list(&args.filter.selector()?)?;
     let mut listings: Vec<_> = workloads.iter().map(Listing::new).collect();
     if !args.all {
         // A failure stays visible until the user removes it.
@@ -111,7 +112,7 @@ pub(crate) fn run(home: &Home, args: &PsArgs) -> anyhow::Result<()> {
             (_, Some(error)) | (State::Failed { error } | State::Exited { error: Some(error), .. }, _) => {
                 output::say(&format!("{name}: {error}"))?;
             }
-            _ if *is_oom_killed => output::say(&output::out_of_memory(workload))?,
+            _ if *is_oom_killed => output::say(&out_of_memory(workload))?,
             _ if *is_timed_out => output::say(&output::timed_out(workload))?,
             _ => {}
         }

@@ -1,41 +1,37 @@
 //! The opt-in to emulated microVMs. It is part of a workload's record, and the node agent enforces it at every boot.
 
-use std::sync::Once;
-
 use anyhow::{Context, bail};
 use nova_agent::admin::AdminRequest;
 use nova_agent::guest::{KvmError, check_kvm};
-use nova_local::home::Home;
 use nova_local::{admin, host};
 use nova_local_api::Workload;
 use nova_proto::spec::Runtime;
 
-use crate::{node, output};
+use crate::node::LocalNode;
+use crate::note::Note;
 
 /// Returns whether the environment stands in for `--allow-emulation`.
-pub(crate) fn is_allowed_by_env() -> bool {
+pub fn is_allowed_by_env() -> bool {
     std::env::var_os("NOVA_ALLOW_EMULATION").is_some_and(|value| value == "1")
 }
 
 /// Fails with the alternatives if the node would refuse to boot the workload, and warns if it would emulate it.
-pub(crate) fn check(home: &Home, workload: &Workload) -> anyhow::Result<()> {
-    static WARNING: Once = Once::new();
-
+pub fn check(node: &LocalNode, workload: &Workload) -> anyhow::Result<()> {
     if workload.runtime() == Runtime::Container {
         return Ok(());
     }
 
-    node::client(home).ensure_running()?;
-    let error = match admin::request::<Option<KvmError>>(home, &AdminRequest::CheckKvm) {
+    node.client().ensure_running()?;
+    let error = match admin::request::<Option<KvmError>>(node.home(), &AdminRequest::CheckKvm) {
         Ok(Some(error)) => error,
         Ok(None) => return Ok(()),
         // The node has no microVMs, and says so when it is asked for one.
-        Err(_) if admin::status(home)?.accel.is_none() => return Ok(()),
+        Err(_) if admin::status(node.home())?.accel.is_none() => return Ok(()),
         Err(error) => return Err(error).context("failed to check KVM"),
     };
 
     if workload.guest.allow_emulation {
-        WARNING.call_once(|| output::note("nova: warning: no KVM; emulation is slow and is not a security boundary"));
+        node.note(Note::Emulation);
         return Ok(());
     }
 
@@ -58,7 +54,7 @@ pub(crate) fn check(home: &Home, workload: &Workload) -> anyhow::Result<()> {
 }
 
 /// Returns the remedy for the node's error. A node keeps the groups of the login that started it.
-pub(crate) fn remedy(error: &KvmError) -> &'static str {
+pub fn remedy(error: &KvmError) -> &'static str {
     if matches!(error, KvmError::Denied(_)) && check_own_kvm() == Some(Ok(())) {
         return "nova node stop  # the node started before you had access";
     }
@@ -66,7 +62,7 @@ pub(crate) fn remedy(error: &KvmError) -> &'static str {
 }
 
 /// Checks KVM as a node that this process started would. Returns `None` without QEMU.
-pub(crate) fn check_own_kvm() -> Option<Result<(), KvmError>> {
+pub fn check_own_kvm() -> Option<Result<(), KvmError>> {
     let qemu = host::find(host::QEMU)?;
     Some(check_kvm(&qemu))
 }

@@ -7,60 +7,52 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::geteuid;
 use nova_launcher::is_rootless;
-use nova_local::home::Home;
 use nova_local::{records, secret};
 use nova_local_api::Workload;
 use nova_proto::spec::Runtime;
 
-use crate::{node, output};
+use crate::node::LocalNode;
+use crate::note::Note;
 
 /// Bounds the search of a share to some milliseconds. Sockets are rarely deep in a tree.
 const MAX_ENTRIES: usize = 10_000;
 
-pub(crate) fn warn(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+/// Warns about the secrets, sockets and setuid programs that the shares of `workload` expose.
+pub fn warn(node: &LocalNode, workload: &Workload) -> anyhow::Result<()> {
     let has_shares = workload.guest.mounts.iter().any(|mount| mount.host_path.is_some());
     if has_shares || secret::files(workload).next().is_some() {
-        for other in records::list(home)? {
-            warn_about_secrets(workload, &other);
-            warn_about_secrets(&other, workload);
+        for other in records::list(node.home())? {
+            warn_about_secrets(node, workload, &other);
+            warn_about_secrets(node, &other, workload);
         }
     }
 
     if workload.runtime() == Runtime::Container {
-        warn_about_container(home, workload);
+        warn_about_container(node, workload);
     }
     Ok(())
 }
 
-fn warn_about_secrets(reader: &Workload, owner: &Workload) {
+fn warn_about_secrets(node: &LocalNode, reader: &Workload, owner: &Workload) {
     for file in secret::files(owner) {
         let mut shares = reader.guest.mounts.iter().filter_map(|mount| mount.host_path.as_ref());
         if shares.any(|share| file.starts_with(share)) {
-            let name = &reader.name;
-            let path = file.display();
-            node::print_notes(vec![format!("warning: {name} can read the secret in {path}; move it out of the share")]);
+            node.note(Note::SecretInShare { name: &reader.name, file });
         }
     }
 }
 
 /// Warns about the access to the host that a writable share gives a container, and would not give a microVM.
-fn warn_about_container(home: &Home, workload: &Workload) {
+fn warn_about_container(node: &LocalNode, workload: &Workload) {
     let name = &workload.name;
     let shares: Vec<&Path> = workload.writable_shares().collect();
 
-    if let Some(socket) = shares.iter().find_map(|share| find_socket(share, home.dir())) {
-        let socket = output::escape(&socket.to_string_lossy());
-        output::note(&format!(
-            "nova: warning: {name} can connect to the socket {socket}, whatever its grants; make the share read-only, \
-             or use a microVM"
-        ));
+    if let Some(socket) = shares.iter().find_map(|share| find_socket(share, node.home().dir())) {
+        node.note(Note::SocketInShare { name, socket: &socket });
     }
 
     if !shares.is_empty() && geteuid().is_root() && !is_rootless() {
-        output::note(&format!(
-            "nova: warning: {name} can leave setuid root programs in its shares; run nova as an ordinary user, or use \
-             a microVM"
-        ));
+        node.note(Note::SetuidInShare { name });
     }
 }
 

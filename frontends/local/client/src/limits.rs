@@ -2,7 +2,6 @@
 
 use anyhow::bail;
 use nova_agent::guest::resource_limits;
-use nova_local::home::Home;
 use nova_local::host::file_limit::FileLimit;
 use nova_local::host::unit;
 use nova_local::{pid_file, pod};
@@ -10,26 +9,26 @@ use nova_local_api::Workload;
 use nova_model::spec::Validator;
 use nova_proto::spec::Runtime;
 
-use crate::node;
+use crate::node::LocalNode;
 
 /// Fails with the alternatives if the node cannot enforce one of the workload's limits.
-pub(crate) fn check(home: &Home, workload: &Workload) -> anyhow::Result<()> {
-    check_connections(home, workload)?;
-    check_cgroup(home, workload)
+pub fn check(node: &LocalNode, workload: &Workload) -> anyhow::Result<()> {
+    check_connections(node, workload)?;
+    check_cgroup(node, workload)
 }
 
-fn check_connections(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+fn check_connections(node: &LocalNode, workload: &Workload) -> anyhow::Result<()> {
     if workload.max_connections.is_none() {
         return Ok(());
     }
 
     // Another session, with another limit, may have started the node.
-    node::client(home).ensure_running()?;
-    let limit = pid_file::read(home.dir()).and_then(FileLimit::of_process);
+    node.client().ensure_running()?;
+    let limit = pid_file::read(node.home().dir()).and_then(FileLimit::of_process);
     limit.map_or(Ok(()), |limit| limit.check(workload))
 }
 
-fn check_cgroup(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+fn check_cgroup(node: &LocalNode, workload: &Workload) -> anyhow::Result<()> {
     if workload.runtime() != Runtime::Container {
         return Ok(());
     }
@@ -40,8 +39,8 @@ fn check_cgroup(home: &Home, workload: &Workload) -> anyhow::Result<()> {
         return Ok(());
     }
 
-    node::client(home).ensure_running()?;
-    let cgroup = pid_file::read(home.dir()).and_then(|pid| unit::container_cgroup(home.dir(), pid));
+    node.client().ensure_running()?;
+    let cgroup = pid_file::read(node.home().dir()).and_then(|pid| unit::container_cgroup(node.home().dir(), pid));
     if let Err(error) = resource_limits(launch, workload.runtime(), cgroup.as_deref()) {
         bail!("{}: {error}: remove the limit, use a microVM, or run `nova doctor` for the cause", workload.name);
     }

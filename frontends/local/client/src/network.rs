@@ -4,24 +4,26 @@ use std::net::Ipv4Addr;
 
 use anyhow::Context;
 use nova_local::home::Home;
-use nova_local::network::{NetworkSettings, Proxy, TRUST_VARIABLE};
+use nova_local::network::{NetworkSettings, Proxy};
 use nova_local_api::{Destination, Grant, HTTP_PORT, HTTPS_PORT, Workload};
 
-use crate::node;
+use crate::node::LocalNode;
+use crate::note::Note;
 
 /// The variables that make an app use a proxy, in any case.
 const APP_VARIABLES: [&str; 3] = ["HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY"];
 
 /// The proxies of the node, of this command's environment and of one workload's.
 #[derive(Default)]
-pub(crate) struct KnownProxies {
+pub struct KnownProxies {
     all: Vec<Proxy>,
     /// Whether the node has one.
-    pub(crate) is_in_use: bool,
+    pub is_in_use: bool,
 }
 
 impl KnownProxies {
-    pub(crate) fn load(home: &Home, workload: Option<&Workload>) -> anyhow::Result<Self> {
+    /// Collects the proxies.
+    pub fn load(home: &Home, workload: Option<&Workload>) -> anyhow::Result<Self> {
         let names = APP_VARIABLES.into_iter().flat_map(|name| [name.to_owned(), name.to_ascii_lowercase()]);
         let mut proxies = Vec::from_iter(NetworkSettings::load(home)?.proxy);
         let is_in_use = !proxies.is_empty();
@@ -36,7 +38,7 @@ impl KnownProxies {
     }
 
     /// Returns whether `grant` may lead to one of them. A proxy has many names, so an unusual port is enough.
-    pub(crate) fn may_include(&self, grant: &Grant) -> bool {
+    pub fn may_include(&self, grant: &Grant) -> bool {
         let mut on_port = self.all.iter().filter(|proxy| Some(proxy.port) == grant.port);
         on_port.any(|proxy| match &grant.to {
             Destination::Workload(to) => to.name == proxy.host,
@@ -53,28 +55,19 @@ fn parse_any_scheme(url: &str) -> Option<Proxy> {
 }
 
 /// Warns about the proxy settings that will not work as the user expects for a new workload.
-pub(crate) fn warn(home: &Home, workload: &Workload) -> anyhow::Result<()> {
-    let active = NetworkSettings::load(home)?;
-    let mut warnings = Vec::new();
-
+pub fn warn(node: &LocalNode, workload: &Workload) -> anyhow::Result<()> {
+    let active = NetworkSettings::load(node.home())?;
     match NetworkSettings::from_env().map(|wanted| wanted.difference(&active)) {
         Ok(None) => {}
-        Ok(Some(variable)) => warnings.push(format!(
-            "warning: {variable} has changed since the node started; to apply it, run `nova node stop`, which stops \
-             all workloads"
-        )),
-        Err(error) => warnings.push(format!("warning: {error:#}")),
+        Ok(Some(variable)) => node.note(Note::ProxyChanged { variable }),
+        Err(error) => node.note(Note::InvalidProxy(&*error)),
     }
 
-    if let Some(name) = external_proxy_variable(workload) {
-        warnings.push(format!(
-            "warning: remove {name} from the environment of {}: nova itself uses your HTTPS_PROXY for granted calls",
-            workload.name
-        ));
+    if let Some(variable) = external_proxy_variable(workload) {
+        node.note(Note::AppProxy { name: &workload.name, variable });
     }
 
-    node::print_notes(warnings);
-    warn_about_grants(home, workload, &workload.grants)
+    warn_about_grants(node, workload, &workload.grants)
 }
 
 /// Returns a variable that sends the app's calls to a proxy that is not a workload.
@@ -90,28 +83,23 @@ fn external_proxy_variable(workload: &Workload) -> Option<&str> {
 }
 
 /// Warns about the `grants` of `workload` that a proxy makes useless or dangerous.
-pub(crate) fn warn_about_grants(home: &Home, workload: &Workload, grants: &[Grant]) -> anyhow::Result<()> {
-    let settings = NetworkSettings::load(home)?;
-    let proxies = KnownProxies::load(home, Some(workload))?;
-    let mut warnings = Vec::new();
+pub fn warn_about_grants(node: &LocalNode, workload: &Workload, grants: &[Grant]) -> anyhow::Result<()> {
+    let settings = NetworkSettings::load(node.home())?;
+    let proxies = KnownProxies::load(node.home(), Some(workload))?;
 
     for grant in grants.iter().filter(|grant| !matches!(grant.to, Destination::Workload(_))) {
         if grant.to.is_any_host() && settings.proxy.is_some() && !settings.trusts_proxy {
-            warnings.push(format!(
-                "warning: '*' allows nothing through the proxy, which could lead into your intranet; name the hosts, \
-                 or accept that by starting the node with {TRUST_VARIABLE}=1"
-            ));
+            node.note(Note::WildcardBehindProxy);
         } else if proxies.may_include(grant) {
-            warnings.push(format!("warning: if {grant} is a proxy, {} can reach any host through it", workload.name));
+            node.note(Note::GrantToProxy { name: &workload.name, grant });
         }
     }
 
-    node::print_notes(warnings);
     Ok(())
 }
 
 /// Returns whether an interface of this machine has `address`.
-pub(crate) fn is_own_address(address: Ipv4Addr) -> anyhow::Result<bool> {
+pub fn is_own_address(address: Ipv4Addr) -> anyhow::Result<bool> {
     let interfaces = nix::ifaddrs::getifaddrs().context("failed to list this machine's addresses")?;
     let mut addresses = interfaces.filter_map(|interface| Some(interface.address?.as_sockaddr_in()?.ip()));
     Ok(address.is_loopback() || addresses.any(|own| own == address))

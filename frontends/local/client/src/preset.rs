@@ -10,9 +10,9 @@ use nova_local::grant;
 use nova_local::shares::{SharedPaths, read_text};
 use nova_local_api::{Grant, Workload};
 
-use super::parse_ignored_host;
+use crate::grant::parse_ignored_host;
 
-pub(super) const BUILT_IN: [(&str, &str); 16] = [
+const BUILT_IN: [(&str, &str); 16] = [
     ("alpine", include_str!("../presets/alpine.txt")),
     ("anthropic", include_str!("../presets/anthropic.txt")),
     ("apt", include_str!("../presets/apt.txt")),
@@ -37,13 +37,15 @@ const USER_DIR: &str = ".config/nova";
 
 /// The contents of a preset.
 #[derive(Clone, Default)]
-pub(crate) struct Preset {
+pub struct Preset {
     /// The name or path that selects it.
-    pub(crate) name: String,
-    pub(crate) grants: Vec<Grant>,
+    pub name: String,
+    /// Values of `--allow`.
+    pub grants: Vec<Grant>,
     /// Values of `--secret`.
-    pub(crate) secrets: Vec<String>,
-    pub(crate) ignored_hosts: Vec<String>,
+    pub secrets: Vec<String>,
+    /// Values of `--ignore-denied`.
+    pub ignored_hosts: Vec<String>,
 }
 
 impl Preset {
@@ -51,7 +53,7 @@ impl Preset {
     ///
     /// # Errors
     /// Also fails for a file that `workload`, an earlier one or the author of a checkout could have written.
-    pub(crate) fn load(name: &str, workload: &Workload, shared: &SharedPaths) -> anyhow::Result<Self> {
+    pub fn load(name: &str, workload: &Workload, shared: &SharedPaths) -> anyhow::Result<Self> {
         if name.contains('/') {
             return Self::read(name, workload, shared).with_context(|| format!("cannot use the preset {name}"));
         }
@@ -59,9 +61,15 @@ impl Preset {
         Self::built_in(name)
     }
 
-    pub(crate) fn built_in(name: &str) -> anyhow::Result<Self> {
+    /// Returns the names of the built-in presets.
+    pub fn built_in_names() -> Vec<&'static str> {
+        BUILT_IN.iter().map(|(name, _)| *name).collect()
+    }
+
+    /// Loads a built-in preset.
+    pub fn built_in(name: &str) -> anyhow::Result<Self> {
         let Some((_, text)) = BUILT_IN.iter().find(|(known, _)| *known == name) else {
-            let names = BUILT_IN.map(|(name, _)| name).join(", ");
+            let names = Self::built_in_names().join(", ");
             bail!("unknown preset {name:?}: use one of {names}; on the command line, a file is ./PATH");
         };
 
@@ -69,7 +77,7 @@ impl Preset {
     }
 
     /// Returns the built-in preset for the host and port of `wanted`, if there is one.
-    pub(crate) fn covering(wanted: &Grant) -> anyhow::Result<Option<Self>> {
+    pub fn covering(wanted: &Grant) -> anyhow::Result<Option<Self>> {
         if wanted.to.includes(GENERAL_HOST) {
             return Ok(None);
         }
@@ -84,7 +92,7 @@ impl Preset {
     }
 
     /// Returns whether it has a secret that `workload` lacks. Secrets can be given only at creation.
-    pub(crate) fn adds_secret_to(&self, workload: &Workload) -> bool {
+    pub fn adds_secret_to(&self, workload: &Workload) -> bool {
         self.secrets.iter().any(|flag| !crate::secret::is_replaced(flag, &workload.secrets))
     }
 

@@ -57,7 +57,7 @@ pub(crate) fn is_replaced(flag: &str, secrets: &[Secret]) -> bool {
 }
 
 /// Describes the source, the hosts and every option, for the user's approval.
-pub(crate) fn describe(secret: &Secret) -> String {
+pub fn describe(secret: &Secret) -> String {
     let Secret { credential: _, variable, file, watched: _, hosts, headers, parameters, allows_app_credentials } =
         secret;
     let mut text = match file {

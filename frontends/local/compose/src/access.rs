@@ -14,7 +14,7 @@ const MAX_LISTED_PEERS: usize = 8;
 /// Something that a service gets from outside its guest. Paths are real, and values of variables are never included.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Access {
+pub(crate) enum Access {
     /// A repository or a local path. The image may be private, and its pull uses the user's logins.
     Image(String),
     /// The context of its build.
@@ -44,7 +44,7 @@ pub(super) enum Access {
     },
     HostKernel,
     Variable(String),
-    /// A [description](crate::secret::Secret::describe) of a secret.
+    /// A [description](nova_local_client::secret::describe) of a secret.
     Secret(String),
     Read(PathBuf),
     Mount {
@@ -55,17 +55,17 @@ pub(super) enum Access {
 
 /// Access for one service.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct ServiceAccess {
+pub(crate) struct ServiceAccess {
     /// The service's key, or `None` for all services.
-    pub(super) service: Option<String>,
-    pub(super) access: Access,
+    pub(crate) service: Option<String>,
+    pub(crate) access: Access,
 }
 
-pub(super) type AccessSet = BTreeSet<ServiceAccess>;
+pub(crate) type AccessSet = BTreeSet<ServiceAccess>;
 
 impl ServiceAccess {
     /// Returns whether this allows at least as much as `other`.
-    pub(super) fn covers(&self, other: &Self) -> bool {
+    pub(crate) fn covers(&self, other: &Self) -> bool {
         self.service == other.service && self.access.covers(&other.access)
     }
 }

@@ -6,18 +6,40 @@
 use std::path::PathBuf;
 use std::time::SystemTime;
 
+use nova_daemon::terminal::escape;
 use nova_local::home::Home;
 use nova_local_api::{Destination, Grant, Scope, Workload};
+use nova_local_client::secret;
 use nova_proto::spec::Runtime;
 use serde::{Deserialize, Serialize};
 
-use super::access::{Access, AccessSet, ServiceAccess};
-use super::build::PlannedBuild;
-use super::mounts::Volumes;
-use super::project::{PlannedService, Project};
-use crate::{image, output, secret};
+use crate::access::{Access, AccessSet, ServiceAccess};
+use crate::project::{PlannedService, Project};
+use crate::service::build::PlannedBuild;
+use crate::service::mounts::Volumes;
 
 const RECORD: &str = "approvals.json";
+
+/// The access that a project asks for, and that the user has not approved yet.
+pub struct NewAccess {
+    /// The name of the project.
+    pub project: String,
+    /// Its first Compose file.
+    pub file: PathBuf,
+    /// Whether the user has approved other access for it.
+    pub is_additional: bool,
+    /// The number of items.
+    pub count: usize,
+    /// The items by service, each on an escaped line.
+    pub description: String,
+}
+
+/// The access of a plan, beside the access that the user has approved so far.
+pub(crate) struct PendingApproval {
+    key: ApprovalKey,
+    requested: AccessSet,
+    approved: AccessSet,
+}
 
 /// The project that an approval is for.
 #[derive(PartialEq, Serialize, Deserialize)]
@@ -36,6 +58,42 @@ struct Approval {
     access: AccessSet,
 }
 
+impl PendingApproval {
+    pub(crate) fn new(home: &Home, project: &Project, plan: &[PlannedService]) -> anyhow::Result<Self> {
+        let key = ApprovalKey::new(project);
+        let requested = requested(project, plan)?;
+        let approved = approved(home, project)?.unwrap_or_default();
+        Ok(Self { key, requested, approved })
+    }
+
+    pub(crate) fn new_access(&self) -> Option<NewAccess> {
+        let added = growth(&self.approved, &self.requested);
+        if added.is_empty() {
+            return None;
+        }
+
+        Some(NewAccess {
+            project: self.key.name.clone(),
+            file: self.key.file.clone(),
+            is_additional: !self.approved.is_empty(),
+            count: added.len(),
+            description: describe(&added),
+        })
+    }
+
+    /// Records that the user has approved the requested access.
+    pub(crate) fn record(self, home: &Home, project: &Project, plan: &[PlannedService]) -> anyhow::Result<()> {
+        let mut access = self.approved;
+
+        // Access that has left the file is forgotten, so that a service cannot put it back.
+        let services = project.document.root().get("services").value;
+        access.retain(|item| is_omitted(item, plan) && item.service.iter().any(|key| services.get(key).is_some()));
+        access.extend(self.requested);
+
+        save(home, Approval { project: self.key, access })
+    }
+}
+
 impl ApprovalKey {
     fn new(project: &Project) -> Self {
         let sources = &project.document.sources;
@@ -50,41 +108,14 @@ impl ApprovalKey {
 }
 
 /// Returns the access that the user has approved for the project, if any.
-pub(super) fn approved(home: &Home, project: &Project) -> anyhow::Result<Option<AccessSet>> {
+pub(crate) fn approved(home: &Home, project: &Project) -> anyhow::Result<Option<AccessSet>> {
     let key = ApprovalKey::new(project);
     let approvals: Vec<Approval> = home.read_json(RECORD)?;
     Ok(approvals.into_iter().find(|approval| approval.project == key).map(|approval| approval.access))
 }
 
-/// Shows the access of `plan` that is not approved yet, asks unless `yes`, and records the result.
-pub(super) fn obtain(home: &Home, project: &Project, plan: &[PlannedService], yes: bool) -> anyhow::Result<()> {
-    let key = ApprovalKey::new(project);
-    let requested = requested(project, plan)?;
-    let mut access = approved(home, project)?.unwrap_or_default();
-
-    let added = growth(&access, &requested);
-    if !added.is_empty() {
-        let amount = if access.is_empty() { "this" } else { "more" };
-        let file = output::escape(&key.file.to_string_lossy());
-        output::note(&format!("Project {} ({file}) asks for {amount} access:\n{}", key.name, describe(&added)));
-
-        if !yes {
-            // The count reveals a list that was padded to scroll its start away.
-            let subject = if added.len() == 1 { "it".to_owned() } else { format!("all {}", added.len()) };
-            output::confirm(&format!("Allow {subject}?"))?;
-        }
-    }
-
-    // Access that has left the file is forgotten, so that a service cannot put it back.
-    let services = project.document.root().get("services").value;
-    access.retain(|item| is_omitted(item, plan) && item.service.iter().any(|key| services.get(key).is_some()));
-    access.extend(requested);
-
-    save(home, Approval { project: key, access })
-}
-
 /// Returns all access of the planned services.
-pub(super) fn requested(project: &Project, plan: &[PlannedService]) -> anyhow::Result<AccessSet> {
+pub(crate) fn requested(project: &Project, plan: &[PlannedService]) -> anyhow::Result<AccessSet> {
     let volumes = project.volumes();
     project.document.enter(None);
 
@@ -102,19 +133,19 @@ pub(super) fn requested(project: &Project, plan: &[PlannedService]) -> anyhow::R
 }
 
 /// Returns the part of `requested` that `approved` does not cover.
-pub(super) fn growth<'a>(approved: &AccessSet, requested: &'a AccessSet) -> Vec<&'a ServiceAccess> {
+pub(crate) fn growth<'a>(approved: &AccessSet, requested: &'a AccessSet) -> Vec<&'a ServiceAccess> {
     requested.iter().filter(|item| !approved.iter().any(|known| known.covers(item))).collect()
 }
 
 /// Lists access by service, with one escaped line for each item.
-pub(super) fn describe(items: &[&ServiceAccess]) -> String {
+pub(crate) fn describe(items: &[&ServiceAccess]) -> String {
     let mut lines = Vec::new();
     for group in items.chunk_by(|a, b| a.service == b.service) {
         lines.push(format!("  {}:", group[0].service.as_deref().unwrap_or("all services")));
         lines.extend(group.iter().map(|item| format!("    {}", item.access)));
     }
 
-    lines.iter().map(|line| output::escape(line) + "\n").collect()
+    lines.iter().map(|line| escape(line) + "\n").collect()
 }
 
 /// Returns whether the item belongs to a service that is not in `plan`.
@@ -126,7 +157,7 @@ fn workload_access(planned: &PlannedService, volumes: &Volumes) -> anyhow::Resul
     let workload = &planned.draft.workload;
     let mut access = match &planned.build {
         Some(build) => build_access(build)?,
-        None => vec![Access::Image(image::source(&workload.image_name, &planned.draft.shared)?)],
+        None => vec![Access::Image(nova_registry::source(&workload.image_name, &planned.draft.shared)?)],
     };
 
     for (name, peers) in &planned.peers {
@@ -162,7 +193,7 @@ fn workload_access(planned: &PlannedService, volumes: &Volumes) -> anyhow::Resul
 fn build_access(PlannedBuild { build, builder, context, dockerfile }: &PlannedBuild) -> anyhow::Result<Vec<Access>> {
     let mut steps = Vec::new();
     for name in build.base_images() {
-        let name = image::parse_name(name)?;
+        let name = nova_registry::parse_name(name)?;
         steps.push(Access::Image(format!("{}/{}", name.registry(), name.repository())));
     }
     if let Some(path) = dockerfile.clone().filter(|path| !path.starts_with(context)) {

@@ -3,20 +3,21 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context, anyhow};
+use nova_build::{BuildOutput, HiddenSecrets};
+use nova_daemon::terminal::escape;
 use nova_images::store::Image;
-use nova_local::home::Home;
+use nova_local_client::LocalNode;
+use nova_registry::PullPolicy;
 
-use super::build::PlannedBuild;
-use super::project::PlannedService;
-use crate::build::HiddenSecrets;
-use crate::image::{self, PullPolicy};
-use crate::output;
+use crate::event::{Event, Observer, ServiceStep};
+use crate::project::PlannedService;
+use crate::service::build::PlannedBuild;
 
 const BUILD_REMEDY: &str = "If calls were denied, grant them with `nova up --build-preset NAME` or `--build-allow \
                             GRANT`, or in the service's `x-nova.build`.";
 
 /// The images of a plan, by the `image_name` of its workloads.
-pub(super) type Images = BTreeMap<String, Image>;
+pub(crate) type Images = BTreeMap<String, Image>;
 
 /// A build that has to run.
 struct PendingBuild {
@@ -29,8 +30,10 @@ struct PendingBuild {
 }
 
 /// Returns the image of each service. An image that has been built before is reused, unless `rebuilds`.
-pub(super) fn obtain(
-    home: &Home,
+pub(crate) fn obtain(
+    node: &LocalNode,
+    observer: &dyn Observer,
+    output: &mut BuildOutput<'_>,
     project: &str,
     plan: &mut [PlannedService],
     rebuilds: bool,
@@ -39,7 +42,7 @@ pub(super) fn obtain(
 
     let mut images = Images::new();
     for PlannedService { service, draft, .. } in plan.iter().filter(|planned| planned.build.is_none()) {
-        images.insert(service.image.clone(), image::ensure(home, &draft.shared, &service.image, service.pull)?);
+        images.insert(service.image.clone(), node.puller().ensure(&draft.shared, &service.image, service.pull)?);
     }
 
     let tags = built_tags(project, plan);
@@ -50,7 +53,7 @@ pub(super) fn obtain(
 
         if !rebuilds
             && !service.always_builds
-            && let Ok(image) = image::ensure_named(home, &tag, PullPolicy::Never)
+            && let Ok(image) = node.puller().ensure_named(&tag, PullPolicy::Never)
         {
             images.insert(tag, image);
         } else if pending.iter().all(|other| other.tag != tag) {
@@ -65,7 +68,7 @@ pub(super) fn obtain(
         let is_built = |tag: &String| pending.iter().all(|other| other.tag != *tag);
         let next = pending.iter().position(|build| build.built_bases.values().all(is_built));
         let next = next.context("the services' images are built from each other: change a FROM")?;
-        pending.remove(next).run(home, &mut images)?;
+        pending.remove(next).run(node, observer, output, &mut images)?;
     }
     Ok(images)
 }
@@ -87,25 +90,34 @@ fn hide_secrets(plan: &mut [PlannedService]) -> anyhow::Result<()> {
 }
 
 impl PendingBuild {
-    fn run(self, home: &Home, images: &mut Images) -> anyhow::Result<()> {
+    fn run(
+        self,
+        node: &LocalNode,
+        observer: &dyn Observer,
+        output: &mut BuildOutput<'_>,
+        images: &mut Images,
+    ) -> anyhow::Result<()> {
         let PlannedBuild { build, builder, .. } = self.planned;
-        let service = output::escape(&self.service);
-        output::note(&format!("{service}: building"));
+        let service = escape(&self.service);
+        observer.report(Event::Service { name: &service, step: ServiceStep::Building });
 
         let mut bases = Images::new();
         for name in build.base_images() {
             let base = match self.built_bases.get(name) {
                 Some(tag) => images[tag].clone(),
-                None => image::ensure_named(home, name, self.pull)?,
+                None => node.puller().ensure_named(name, self.pull)?,
             };
             bases.insert(name.clone(), base);
         }
 
         let mut resolve = |name: &str| bases.get(name).cloned().context("the base image was not approved");
-        let built = build.run(home, builder, &mut resolve, &mut std::io::stderr());
+        let built = build.run(node, builder, &mut resolve, output);
         let built = built.map_err(|error| anyhow!("failed to build service {service}: {error:#}\n{BUILD_REMEDY}"))?;
 
-        image::tag(home, &image::parse_tag(&self.tag)?, &built)?;
+        let name = nova_registry::parse_tag(&self.tag)?;
+        let replaced = nova_registry::tag(&node.home().images(), &name, &built)?;
+        observer.report(Event::Tagged { name: &name, replaced: replaced.as_ref() });
+
         images.insert(self.tag, built);
         Ok(())
     }
@@ -125,7 +137,7 @@ fn built_tags(project: &str, plan: &[PlannedService]) -> BTreeMap<String, String
 fn built_bases(planned: &PlannedBuild, own_tag: &str, tags: &BTreeMap<String, String>) -> BTreeMap<String, String> {
     let mut bases = BTreeMap::new();
     for name in planned.build.base_images() {
-        if let Ok(normalized) = image::parse_tag(name)
+        if let Ok(normalized) = nova_registry::parse_tag(name)
             && let Some(tag) = tags.get(&normalized).filter(|tag| *tag != own_tag)
         {
             bases.insert(name.clone(), tag.clone());

@@ -9,18 +9,18 @@ use nova_local::records;
 use nova_local::volume::{self, VolumeOwners};
 use nova_local_api::{Destination, Workload};
 
-use super::mounts::Volumes;
-use super::project::Project;
-use crate::output;
+use crate::event::{Event, Observer};
+use crate::project::Project;
+use crate::service::mounts::Volumes;
 
 /// The exclusive right to create and replace the services of a project.
-pub(super) struct ProjectLock {
+pub(crate) struct ProjectLock {
     _file: File,
 }
 
 impl ProjectLock {
     /// Waits until no other `nova up` is starting the project.
-    pub(super) fn acquire(home: &Home, project: &Project) -> anyhow::Result<Self> {
+    pub(crate) fn acquire(home: &Home, project: &Project, observer: &dyn Observer) -> anyhow::Result<Self> {
         let dir = home.join("node/project-locks");
         let path = dir.join(&project.name);
         let context = || format!("failed to lock {}", path.display());
@@ -29,7 +29,7 @@ impl ProjectLock {
         let file = File::create(&path).with_context(context)?;
 
         if file.try_lock().is_err() {
-            output::note(&format!("nova: waiting for another `nova up` of {}", project.name));
+            observer.report(Event::WaitingForLock { project: &project.name });
             file.lock().with_context(context)?;
         }
         Ok(Self { _file: file })
@@ -37,7 +37,7 @@ impl ProjectLock {
 }
 
 /// Fails if the project's name is in use by another directory, unless the user chose it on the command line.
-pub(super) fn check_name(home: &Home, project: &Project) -> anyhow::Result<()> {
+pub(crate) fn check_name(home: &Home, project: &Project) -> anyhow::Result<()> {
     let name = &project.name;
     let dirs = ProjectDirs::load(home)?;
     let Some(owner) = dirs.get(name).filter(|owner| *owner != project.dir) else { return Ok(()) };
@@ -51,18 +51,19 @@ pub(super) fn check_name(home: &Home, project: &Project) -> anyhow::Result<()> {
 }
 
 /// Binds the project's name to its directory.
-pub(super) fn claim_name(home: &Home, project: &Project) -> anyhow::Result<()> {
+pub(crate) fn claim_name(home: &Home, project: &Project) -> anyhow::Result<()> {
     let lock = home.lock()?;
     check_name(home, project)?;
     ProjectDirs::set(home, &lock, &project.name, &project.dir)
 }
 
 /// Deletes the anonymous volumes of the `removed` workloads, and those of `declared` that the project created.
-pub(super) fn remove_volumes(
+pub(crate) fn remove_volumes(
     home: &Home,
     project: &str,
     declared: &Volumes,
     removed: &[Workload],
+    observer: &dyn Observer,
 ) -> anyhow::Result<()> {
     let mounts = removed.iter().flat_map(|workload| &workload.guest.mounts);
     let mounted: Vec<_> = mounts.filter_map(|mount| mount.volume.as_deref()).collect();
@@ -74,7 +75,7 @@ pub(super) fn remove_volumes(
             None => volume::is_anonymous(name) && mounted.contains(&name),
         };
         if is_deleted && volume::remove(home, name)? {
-            output::note(&format!("volume {name}: removed"));
+            observer.report(Event::VolumeRemoved(name));
         }
     }
 

@@ -5,19 +5,19 @@ use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 
 use anyhow::{Context, bail};
-use nova_local::home::Home;
 use nova_local_api::Workload;
+use nova_local_client::LocalNode;
 
-use super::project::PlannedService;
-use super::service::Condition;
-use crate::{lifecycle, output};
+use crate::event::{Event, Observer};
+use crate::project::PlannedService;
+use crate::service::Condition;
 
 /// Turns 80 and 443 into the customary 8080 and 8443.
 const UNPRIVILEGED_OFFSET: u16 = 8000;
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
 /// Moves the host ports that this user may not bind to higher ones, which are the same in every run.
-pub(super) fn avoid_privileged(plan: &mut [PlannedService]) {
+pub(crate) fn avoid_privileged(plan: &mut [PlannedService], observer: &dyn Observer) {
     let all = plan.iter().flat_map(|planned| addresses(&planned.draft.workload));
     let taken: BTreeSet<_> = all.map(|address| address.port()).collect();
 
@@ -29,11 +29,7 @@ pub(super) fn avoid_privileged(plan: &mut [PlannedService]) {
             let Some(new) = candidates.find(|port| !taken.contains(port)) else { continue };
 
             address.set_port(new);
-            output::note(&format!(
-                "nova: warning: {} listens on port {new}, because {old} needs root or \
-                 `sysctl net.ipv4.ip_unprivileged_port_start={old}`",
-                service.key
-            ));
+            observer.report(Event::PortMoved { service: &service.key, old, new });
         }
     }
 }
@@ -45,12 +41,12 @@ fn is_forbidden(address: SocketAddr) -> bool {
 
 /// Fails if a service could not listen. Returns the outdated workloads whose port moves to a service that starts
 /// earlier, and that must therefore stop first.
-pub(super) fn check(home: &Home, plan: &[PlannedService], existing: &[Workload]) -> anyhow::Result<Vec<Workload>> {
+pub(crate) fn check(node: &LocalNode, plan: &[PlannedService], existing: &[Workload]) -> anyhow::Result<Vec<Workload>> {
     check_distinct(plan)?;
 
     let mut running = Vec::new();
     for workload in existing {
-        if plan.iter().any(|planned| planned.owns(workload)) && lifecycle::is_active(home, workload)? {
+        if plan.iter().any(|planned| planned.owns(workload)) && node.is_active(workload)? {
             running.push(workload);
         }
     }

@@ -9,58 +9,63 @@ use nova_local::shares::SharedPaths;
 use nova_local::volume::VolumeOwners;
 use nova_local::{names, records};
 use nova_local_api::{Ownership, Workload};
+use nova_local_client::{AccessRequest, Draft, LocalNode, validate};
 use nova_proto::spec::Runtime;
+use nova_registry::PullPolicy;
 
-use super::build::PlannedBuild;
-use super::document::Document;
-use super::mounts::{self, Volumes};
-use super::service::Service;
-use super::sources::Sources;
-use super::yaml::Yaml;
-use super::{loader, selection, sharing};
-use crate::image::PullPolicy;
-use crate::rules::RuleArgs;
-use crate::run::{self, Draft};
+use crate::file::document::Document;
+use crate::file::loader;
+use crate::file::sources::Sources;
+use crate::file::yaml::Yaml;
+use crate::service::Service;
+use crate::service::build::PlannedBuild;
+use crate::service::mounts::{self, Volumes};
+use crate::{selection, sharing};
 
 /// A Compose project.
-pub(super) struct Project {
-    pub(super) name: String,
-    pub(super) document: Document,
+pub(crate) struct Project {
+    pub(crate) name: String,
+    pub(crate) document: Document,
     /// The resolved directory of its file.
-    pub(super) dir: PathBuf,
+    pub(crate) dir: PathBuf,
     /// Whether its name is from the command line, as opposed to its files or directory.
-    pub(super) is_named_by_user: bool,
-    pub(super) volume_owners: VolumeOwners,
+    pub(crate) is_named_by_user: bool,
+    pub(crate) volume_owners: VolumeOwners,
 }
 
 /// A service that is ready to be created.
-pub(super) struct PlannedService {
-    pub(super) service: Service,
-    pub(super) draft: Draft,
-    pub(super) build: Option<PlannedBuild>,
+pub(crate) struct PlannedService {
+    pub(crate) service: Service,
+    pub(crate) draft: Draft,
+    pub(crate) build: Option<PlannedBuild>,
     /// The other services on each of its networks, whether they are planned or exist.
-    pub(super) peers: BTreeMap<String, BTreeSet<String>>,
+    pub(crate) peers: BTreeMap<String, BTreeSet<String>>,
 }
 
-/// The flags of `nova up` that affect the plan.
+/// The user's choices that affect the plan.
 #[derive(Default)]
-pub(super) struct PlanOptions {
-    /// Empty for all enabled services.
-    pub(super) services: Vec<String>,
-    pub(super) profiles: Vec<String>,
+pub struct PlanOptions {
+    /// The services to start with their dependencies. Empty for all enabled services.
+    pub services: Vec<String>,
+    /// The enabled profiles. Empty for those in `COMPOSE_PROFILES`.
+    pub profiles: Vec<String>,
     /// The runtime of the services that name none.
-    pub(super) isolation: Option<Runtime>,
-    pub(super) rebuilds: bool,
-    pub(super) build_rules: RuleArgs,
+    pub isolation: Option<Runtime>,
+    /// Whether microVMs may be emulated if KVM does not work.
+    pub allows_emulation: bool,
+    /// Whether images are built even if they have been built before.
+    pub rebuilds: bool,
+    /// The access that all builds get, besides their own.
+    pub build_access: AccessRequest,
 }
 
 impl PlannedService {
-    pub(super) fn owns(&self, workload: &Workload) -> bool {
+    pub(crate) fn owns(&self, workload: &Workload) -> bool {
         workload.qualified_name() == self.draft.workload.qualified_name()
     }
 
     /// Returns whether `workload` is this service, and is up to date. It keeps its opt-in to emulation.
-    pub(super) fn can_reuse(&self, workload: &Workload) -> bool {
+    pub(crate) fn can_reuse(&self, workload: &Workload) -> bool {
         let wanted = &self.draft.workload;
         let lacks_opt_in = wanted.guest.allow_emulation && !workload.guest.allow_emulation;
         self.owns(workload) && workload.service_hash == wanted.service_hash && !lacks_opt_in
@@ -69,7 +74,7 @@ impl PlannedService {
 
 impl Project {
     /// Reads the Compose files and their variables.
-    pub(super) fn open(home: &Home, sources: Sources, name: Option<&str>) -> anyhow::Result<Self> {
+    pub(crate) fn open(home: &Home, sources: Sources, name: Option<&str>) -> anyhow::Result<Self> {
         let dir = sources.dir().to_owned();
         let files = sources.read_compose_files()?;
         let document = Document::new(sources.read_variables()?, sources);
@@ -78,7 +83,7 @@ impl Project {
         Ok(Self { volume_owners: VolumeOwners::load(home)?, ..project })
     }
 
-    pub(super) fn new(
+    pub(crate) fn new(
         mut document: Document,
         files: Vec<Yaml>,
         name: Option<&str>,
@@ -96,12 +101,12 @@ impl Project {
         Ok(Self { name, document, dir: dir.to_owned(), is_named_by_user, volume_owners: VolumeOwners::default() })
     }
 
-    pub(super) fn volumes(&self) -> Volumes {
+    pub(crate) fn volumes(&self) -> Volumes {
         mounts::volumes(&self.document.root().get("volumes"), &self.name, &self.volume_owners)
     }
 
     /// Returns the text that separates the project's built images and build cache from all others.
-    pub(super) fn build_scope(&self) -> String {
+    pub(crate) fn build_scope(&self) -> String {
         format!("compose:{}:{}", self.dir.display(), self.name)
     }
 
@@ -137,7 +142,7 @@ impl Project {
         services
     }
 
-    pub(super) fn ownership(&self) -> Ownership {
+    pub(crate) fn ownership(&self) -> Ownership {
         let own = self.volumes().into_values().filter(|volume| !volume.is_external);
         Ownership { project: self.name.clone(), dir: self.dir.clone(), volumes: own.map(|it| it.name).collect() }
     }
@@ -146,22 +151,22 @@ impl Project {
     ///
     /// # Errors
     /// Fails with all problems of these services.
-    pub(super) fn plan(&self, home: &Home, options: &PlanOptions) -> anyhow::Result<Vec<PlannedService>> {
+    pub(crate) fn plan(&self, node: &LocalNode, options: &PlanOptions) -> anyhow::Result<Vec<PlannedService>> {
         let profiles = self.profiles(options);
         let mut omitted = self.services();
         self.claim_aliases(&mut omitted, &profiles);
         self.link_services(&mut omitted, options);
 
-        let existing = records::list(home)?;
+        let existing = records::list(node.home())?;
         let mut named = self.name_workloads(&existing, &omitted)?;
-        let shared = SharedPaths::load(home)?.with_mounts(omitted.iter().flat_map(|service| &service.mounts));
+        let shared = SharedPaths::load(node.home())?.with_mounts(omitted.iter().flat_map(|service| &service.mounts));
         self.document.sources.recheck(&shared)?;
 
         let selected = selection::select(&mut omitted, &options.services, &profiles)?;
         let mut selected = selection::order(selected)?;
         self.document.retain_findings(&selected.iter().flat_map(Service::origins).collect::<Vec<_>>());
         sharing::copy_declared(&mut selected);
-        sharing::mark_shared(home, &mut selected, &omitted)?;
+        sharing::mark_shared(node.home(), &mut selected, &omitted)?;
 
         // The variables of a disabled service are not approved, so they must not affect the names of another.
         let disabled: Vec<_> = omitted.iter().filter(|service| !selection::is_enabled(service, &profiles)).collect();
@@ -171,10 +176,16 @@ impl Project {
         for mut service in selected {
             service.settings.guest.runtime = service.settings.guest.runtime.or(options.isolation);
 
-            let node = self.document.root().get("services").get(&service.key);
-            let build = service.build.as_ref().map(|it| it.plan(self.build_scope(), &options.build_rules, &shared));
-            let build = node.get("build").check(build.transpose()).flatten();
-            if let Some(draft) = node.check(self.draft(&shared, &service, &named)) {
+            let section = self.document.root().get("services").get(&service.key);
+            let build = match &service.build {
+                Some(settings) => {
+                    let planned = settings.plan(node, self.build_scope(), &options.build_access, &shared);
+                    section.get("build").check(planned)
+                }
+                None => None,
+            };
+
+            if let Some(draft) = section.check(self.draft(node, &shared, &service, &named)) {
                 plan.push(PlannedService { service, draft, build, peers: BTreeMap::new() });
             }
         }
@@ -244,7 +255,13 @@ impl Project {
         Ok(all.split_off(existing.len()))
     }
 
-    fn draft(&self, shared: &SharedPaths, service: &Service, named: &[Workload]) -> anyhow::Result<Draft> {
+    fn draft(
+        &self,
+        node: &LocalNode,
+        shared: &SharedPaths,
+        service: &Service,
+        named: &[Workload],
+    ) -> anyhow::Result<Draft> {
         let own = named.iter().find(|workload| workload.short_name() == service.naming.names.name);
         let mut workload = service.workload();
         workload.project = Some(self.name.clone());
@@ -254,7 +271,7 @@ impl Project {
             workload.image_name = build.tag(&self.name, &self.build_scope())?;
         }
 
-        let mut draft = Draft::from_workload(workload, &service.rules, shared.clone())?;
+        let mut draft = Draft::new(node, workload, &service.rules, shared.clone())?;
         let workload = &mut draft.workload;
         workload.grants = workload.grants.iter().map(|grant| names::canonical(grant, workload, named)).collect();
         workload.guest.options.hostnames = hostnames(service, workload, named);
@@ -266,13 +283,13 @@ impl Project {
 
         // Two grants may have named one service by different aliases.
         nova_local::rules::check(workload)?;
-        run::validate(workload)?;
+        validate(workload)?;
         Ok(draft)
     }
 }
 
 /// Checks the name of a project. Those with a dot are reserved for `nova serve`.
-pub(super) fn check_name(name: &str) -> anyhow::Result<()> {
+pub(crate) fn check_name(name: &str) -> anyhow::Result<()> {
     ensure!(
         name.starts_with(char::is_alphanumeric) && name.chars().all(is_name_char),
         "invalid project name {name:?}: pass -p with a-z, 0-9, - and _"

@@ -1,41 +1,34 @@
 //! Starts the services of a project in dependency order, and follows them in the foreground.
 
 use std::cmp::Reverse;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::{self, sleep};
+use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use nova_agent::console::LineReader;
-use nova_local::home::Home;
 use nova_local::{records, volume};
 use nova_local_api::{State, Workload, WorkloadStatus};
-use tokio::signal::unix::{SignalKind, signal};
+use nova_local_client::{LocalNode, check_boot, create, out_of_memory};
 
-use super::ownership::ProjectLock;
-use super::project::PlannedService;
-use super::service::Condition;
-use super::sharing;
-use crate::lifecycle::{self, is_active};
-use crate::terminal::write_output;
-use crate::{observe, output, run};
+use crate::event::{Event, Observer, ServiceStep};
+use crate::ownership::ProjectLock;
+use crate::project::PlannedService;
+use crate::service::Condition;
+use crate::sharing;
+use crate::up::ReadyProject;
 
 /// Delay between checks of the services' states and logs.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of reads from one log in a row, so that a flood starves neither the others nor Ctrl-C.
 const MAX_READS: usize = 40;
-/// Exit code of a process that was interrupted by `SIGINT`.
-const EXIT_INTERRUPTED: i32 = 130;
 
-/// Set when a foreground `nova up` must stop its services.
-static IS_INTERRUPTED: AtomicBool = AtomicBool::new(false);
-
-/// The services that this command has started or found running.
-pub(super) struct Runner<'a> {
-    home: &'a Home,
+/// The services of a project that this process has started or found running.
+pub struct Runner<'a> {
+    node: &'a LocalNode,
+    observer: &'a dyn Observer,
     services: Vec<RunningService>,
-    /// Width of the log prefixes. `None` if logs are not printed.
-    prefix_width: Option<usize>,
+    /// Whether the observer receives the services' output.
+    is_attached: bool,
 }
 
 struct RunningService {
@@ -51,40 +44,57 @@ struct RunningService {
 }
 
 impl<'a> Runner<'a> {
-    pub(super) fn detached(home: &'a Home) -> Self {
-        Self { home, services: Vec::new(), prefix_width: None }
+    /// Creates a runner without services.
+    pub fn new(node: &'a LocalNode, observer: &'a dyn Observer) -> Self {
+        Self { node, observer, services: Vec::new(), is_attached: false }
     }
 
-    /// Starts the services and prints their output until all have exited, or until a signal stops them.
-    pub(super) fn run_in_foreground(
-        home: &'a Home,
-        plan: Vec<PlannedService>,
-        lock: ProjectLock,
-    ) -> anyhow::Result<()> {
-        watch_signals().context("failed to install signal handlers")?;
+    /// Starts the services, and returns once they have started or, if `waits`, once their health checks pass.
+    pub fn run_detached(&mut self, project: ReadyProject, waits: bool) -> anyhow::Result<()> {
+        self.start(project.services, project.lock)?;
+        if waits {
+            self.wait_until_ready(&project.with_healthcheck)?;
+        }
 
-        let prefix_width = plan.iter().map(|planned| planned.draft.workload.short_name().len()).max();
-        let mut runner = Self { prefix_width, ..Self::detached(home) };
+        self.check_memory()
+    }
 
-        let mut result = runner.start(plan, lock);
+    /// Starts the services and reports their output until all have exited. Stops them if the observer is interrupted.
+    pub fn run_attached(&mut self, project: ReadyProject) -> anyhow::Result<()> {
+        self.is_attached = true;
+
+        let mut result = self.start(project.services, project.lock);
         if result.is_ok() {
-            result = runner.follow();
-        }
-        if IS_INTERRUPTED.load(Ordering::Relaxed) {
-            output::note("nova: stopping the services; press Ctrl-C again to stop waiting");
-            result = runner.stop();
+            result = self.follow();
         }
 
-        runner.print_logs()?;
-        for service in &runner.services {
-            observe::print_summary(home, &service.workload)?;
+        if self.observer.is_interrupted() {
+            self.observer.report(Event::Stopping);
+            return self.stop();
         }
-
         result
     }
 
+    /// Reports new output and the services that have ended. Call it after [`Self::run_attached`] for the last lines.
+    pub fn report_output(&mut self) -> anyhow::Result<()> {
+        if !self.is_attached {
+            return Ok(());
+        }
+
+        for service in &mut self.services {
+            let status = self.node.status(&service.workload)?;
+            service.report(&status, self.observer)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the workloads of the services that have been started.
+    pub fn workloads(&self) -> impl Iterator<Item = &Workload> {
+        self.services.iter().map(|service| &service.workload)
+    }
+
     /// Returns, and unlocks the project, once all services have started.
-    pub(super) fn start(&mut self, plan: Vec<PlannedService>, _lock: ProjectLock) -> anyhow::Result<()> {
+    fn start(&mut self, plan: Vec<PlannedService>, _lock: ProjectLock) -> anyhow::Result<()> {
         for planned in plan {
             let key = planned.service.key.clone();
             self.start_service(planned).with_context(|| format!("failed to start service {key}"))?;
@@ -100,14 +110,14 @@ impl<'a> Runner<'a> {
 
     /// Waits until the services in `with_healthcheck` are healthy, and fails if any other has exited with an error
     /// or has restarted.
-    pub(super) fn wait_until_ready(&mut self, with_healthcheck: &[String]) -> anyhow::Result<()> {
+    fn wait_until_ready(&mut self, with_healthcheck: &[String]) -> anyhow::Result<()> {
         for key in with_healthcheck {
             self.wait_for(key, Condition::Healthy)?;
         }
 
         for RunningService { workload: workload @ Workload { name, .. }, earlier_restarts, .. } in &self.services {
             let status = self.checked_status(workload)?;
-            ensure!(!status.is_oom_killed, "{}", output::out_of_memory(workload));
+            ensure!(!status.is_oom_killed, "{}", out_of_memory(workload));
 
             if let State::Exited { exit_code: code @ 1.., .. } | State::Restarting { exit_code: Some(code @ 1..) } =
                 status.state
@@ -125,8 +135,8 @@ impl<'a> Runner<'a> {
     }
 
     fn checked_status(&self, workload: &Workload) -> anyhow::Result<WorkloadStatus> {
-        let status = lifecycle::status(self.home, workload)?;
-        lifecycle::check_boot(workload, &status)?;
+        let status = self.node.status(workload)?;
+        check_boot(workload, &status)?;
         Ok(status)
     }
 
@@ -134,8 +144,8 @@ impl<'a> Runner<'a> {
         let mut must_restart = false;
         for (key, dependency) in &planned.service.depends_on {
             match self.wait_for(key, dependency.condition) {
-                Err(error) if !dependency.is_required && !IS_INTERRUPTED.load(Ordering::Relaxed) => {
-                    output::note(&format!("nova: warning: {error:#}"));
+                Err(error) if !dependency.is_required && !self.observer.is_interrupted() => {
+                    self.observer.report(Event::Warning(&format!("{error:#}")));
                 }
                 result => result?,
             }
@@ -153,9 +163,9 @@ impl<'a> Runner<'a> {
     }
 
     /// Fails if a service has ended for lack of memory.
-    pub(super) fn check_memory(&self) -> anyhow::Result<()> {
+    fn check_memory(&self) -> anyhow::Result<()> {
         for RunningService { workload, .. } in &self.services {
-            ensure!(!lifecycle::status(self.home, workload)?.is_oom_killed, "{}", output::out_of_memory(workload));
+            ensure!(!self.node.status(workload)?.is_oom_killed, "{}", out_of_memory(workload));
         }
         Ok(())
     }
@@ -181,15 +191,15 @@ impl<'a> Runner<'a> {
                 }
             };
 
-            ensure!(!status.is_oom_killed, "{}", output::out_of_memory(&workload));
+            ensure!(!status.is_oom_killed, "{}", out_of_memory(&workload));
             bail!("{name} {problem}; see `nova logs {name}`");
         }
     }
 
     /// Creates the service's workload, or reuses one with the same hash.
     fn launch(&mut self, planned: PlannedService, must_restart: bool) -> anyhow::Result<()> {
-        let home = self.home;
-        let existing = records::list(home)?.into_iter().find(|workload| planned.owns(workload));
+        let node = self.node;
+        let existing = records::list(node.home())?.into_iter().find(|workload| planned.owns(workload));
         let is_reusable = existing.as_ref().is_some_and(|workload| planned.can_reuse(workload));
 
         let PlannedService { service, mut draft, .. } = planned;
@@ -197,41 +207,41 @@ impl<'a> Runner<'a> {
 
         // Before the old workload is removed, which then keeps running if this fails.
         if let Some(ownership) = &draft.ownership {
-            volume::apply_ownership(home, ownership, &mut draft.workload)?;
+            volume::apply_ownership(node.home(), ownership, &mut draft.workload)?;
         }
 
         let mut earlier_restarts = 0;
         let (workload, log) = match existing {
             Some(workload) if is_reusable => {
                 if must_restart {
-                    lifecycle::stop_one(home, &workload)?;
+                    node.stop(&workload)?;
                 }
 
-                let mut log = LineReader::new(&home.container_dir(&workload.pod_uid));
-                if self.prefix_width.is_some() {
+                let mut log = LineReader::new(&node.home().container_dir(&workload.pod_uid));
+                if self.is_attached {
                     log.skip_existing()?;
                 }
 
-                let action = if is_active(home, &workload)? { "running" } else { "starting" };
-                output::note(&format!("{name}: {action}"));
-                lifecycle::start_one(home, &workload)?;
+                let step = if node.is_active(&workload)? { ServiceStep::Running } else { ServiceStep::Starting };
+                self.observer.report(Event::Service { name: &name, step });
+                node.start(&workload)?;
 
-                earlier_restarts = lifecycle::status(home, &workload)?.restart_count;
+                earlier_restarts = node.status(&workload)?.restart_count;
                 (workload, log)
             }
             existing => {
-                let action = if existing.is_some() { "recreating" } else { "creating" };
-                output::note(&format!("{name}: {action}"));
+                let step = if existing.is_some() { ServiceStep::Recreating } else { ServiceStep::Creating };
+                self.observer.report(Event::Service { name: &name, step });
                 if let Some(outdated) = existing {
-                    lifecycle::stop_one(home, &outdated)?;
-                    lifecycle::remove(home, &outdated, false)?;
+                    node.stop(&outdated)?;
+                    node.remove(&outdated, false)?;
                 }
 
-                let new = run::create(home, draft)?;
-                lifecycle::boot(home, &new.workload, 0)?;
+                let new = create(node, draft)?;
+                node.boot(&new.workload, 0)?;
 
                 let workload = new.workload;
-                let log = LineReader::new(&home.container_dir(&workload.pod_uid));
+                let log = LineReader::new(&node.home().container_dir(&workload.pod_uid));
                 (workload, log)
             }
         };
@@ -246,7 +256,7 @@ impl<'a> Runner<'a> {
             earlier_restarts,
         });
 
-        ensure!(!IS_INTERRUPTED.load(Ordering::Relaxed), "interrupted");
+        ensure!(!self.observer.is_interrupted(), "interrupted");
         Ok(())
     }
 
@@ -264,86 +274,39 @@ impl<'a> Runner<'a> {
 
         for level in order.chunk_by(|a, b| a.0 == b.0) {
             let workloads: Vec<_> = level.iter().map(|(_, workload)| workload.clone()).collect();
-            lifecycle::stop_all(self.home, &workloads)?;
-            self.print_logs()?;
+            self.node.stop_all(&workloads)?;
+            self.report_output()?;
         }
         Ok(())
     }
 
     fn pause(&mut self) -> anyhow::Result<()> {
-        self.print_logs()?;
-        ensure!(!IS_INTERRUPTED.load(Ordering::Relaxed), "interrupted");
+        self.report_output()?;
+        ensure!(!self.observer.is_interrupted(), "interrupted");
         sleep(POLL_INTERVAL);
         Ok(())
     }
+}
 
-    /// Prints new output, and reports the services that have ended.
-    fn print_logs(&mut self) -> anyhow::Result<()> {
-        let Some(width) = self.prefix_width else { return Ok(()) };
-
-        for RunningService { workload, log, has_ended, .. } in &mut self.services {
-            let name = workload.short_name();
-            let WorkloadStatus { state, is_oom_killed, .. } = lifecycle::status(self.home, workload)?;
-
-            for _ in 0..MAX_READS {
-                let Some(lines) = log.read()? else { break };
-                for line in lines {
-                    print_line(name, width, &line.data);
-                }
+impl RunningService {
+    fn report(&mut self, status: &WorkloadStatus, observer: &dyn Observer) -> std::io::Result<()> {
+        let name = self.workload.short_name();
+        for _ in 0..MAX_READS {
+            let Some(lines) = self.log.read()? else { break };
+            for line in lines {
+                observer.report(Event::Output { name, line: &line.data });
             }
+        }
 
-            let had_ended = *has_ended;
-            *has_ended = !state.is_active();
-            if *has_ended && !had_ended {
-                for line in log.take_partial() {
-                    print_line(name, width, &line.data);
-                }
-                output::note(&match state {
-                    State::Exited { exit_code, .. } => format!("{name}: exited with code {exit_code}"),
-                    State::Failed { error } => format!("{name}: failed: {error}"),
-                    _ => format!("{name}: stopped"),
-                });
-                if is_oom_killed {
-                    output::note(&output::out_of_memory(workload));
-                }
+        let had_ended = self.has_ended;
+        self.has_ended = !status.state.is_active();
+        if self.has_ended && !had_ended {
+            for line in self.log.take_partial() {
+                observer.report(Event::Output { name, line: &line.data });
             }
+            observer.report(Event::Ended { workload: &self.workload, status });
         }
 
         Ok(())
     }
-}
-
-/// Prints a line of a service. A closed stdout stops the services.
-fn print_line(name: &str, width: usize, line: &[u8]) {
-    if write_output(false, format_line(name, width, line).as_bytes()).is_err() {
-        IS_INTERRUPTED.store(true, Ordering::Relaxed);
-    }
-}
-
-/// Escapes control characters, with which a service could overwrite its prefix and speak for another.
-pub(super) fn format_line(name: &str, width: usize, line: &[u8]) -> String {
-    let mut text = format!("{name:width$} | ");
-    for c in String::from_utf8_lossy(line).trim_end_matches(['\r', '\n']).chars() {
-        if c.is_control() && c != '\t' { text.extend(c.escape_default()) } else { text.push(c) }
-    }
-    text + "\n"
-}
-
-/// Sets [`IS_INTERRUPTED`] at the first signal, and exits at the second.
-fn watch_signals() -> std::io::Result<()> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
-    for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
-        let _context = runtime.enter();
-        let mut signals = signal(kind)?;
-        runtime.spawn(async move {
-            while signals.recv().await.is_some() {
-                if IS_INTERRUPTED.swap(true, Ordering::Relaxed) {
-                    std::process::exit(EXIT_INTERRUPTED);
-                }
-            }
-        });
-    }
-
-    thread::Builder::new().spawn(move || runtime.block_on(std::future::pending::<()>()))?;
-    Ok(())
 }

@@ -2,11 +2,11 @@
 
 use anyhow::bail;
 
-use super::service::Service;
+use crate::service::Service;
 
 /// Removes and returns the services named by `keys`, or without keys those that `profiles` enable, and all that they
 /// depend on.
-pub(super) fn select(
+pub(crate) fn select(
     services: &mut Vec<Service>,
     keys: &[String],
     profiles: &[String],
@@ -39,7 +39,7 @@ pub(super) fn select(
 }
 
 /// Puts each service after its dependencies, and sets its depth.
-pub(super) fn order(mut pending: Vec<Service>) -> anyhow::Result<Vec<Service>> {
+pub(crate) fn order(mut pending: Vec<Service>) -> anyhow::Result<Vec<Service>> {
     let mut ordered = Vec::<Service>::new();
     while !pending.is_empty() {
         let depth = ordered.last().map_or(0, |last| last.depth + 1);
@@ -59,6 +59,6 @@ pub(super) fn order(mut pending: Vec<Service>) -> anyhow::Result<Vec<Service>> {
     Ok(ordered)
 }
 
-pub(super) fn is_enabled(service: &Service, profiles: &[String]) -> bool {
+pub(crate) fn is_enabled(service: &Service, profiles: &[String]) -> bool {
     service.profiles.is_empty() || profiles.iter().any(|profile| profile == "*" || service.profiles.contains(profile))
 }

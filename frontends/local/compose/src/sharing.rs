@@ -4,11 +4,11 @@ use nova_local::home::Home;
 use nova_local::volume;
 use nova_local_api::Workload;
 
-use super::mounts::{VolumeSource, has_same_target};
-use super::service::{Condition, Service};
+use crate::service::mounts::{VolumeSource, has_same_target};
+use crate::service::{Condition, Service};
 
 /// Adds the host paths and named volumes of each service's `volumes_from`. Sources precede their users in `services`.
-pub(super) fn copy_declared(services: &mut [Service]) {
+pub(crate) fn copy_declared(services: &mut [Service]) {
     for index in 0..services.len() {
         let (earlier, rest) = services.split_at_mut(index);
         let service = &mut rest[0];
@@ -25,7 +25,7 @@ pub(super) fn copy_declared(services: &mut [Service]) {
 }
 
 /// Adds the anonymous volumes of `lender`, which have their final names only once it has been created.
-pub(super) fn copy_anonymous(workload: &mut Workload, source: &VolumeSource, lender: &Workload) {
+pub(crate) fn copy_anonymous(workload: &mut Workload, source: &VolumeSource, lender: &Workload) {
     let mounts = &mut workload.guest.mounts;
     for mount in lender.guest.mounts.iter().filter(|mount| mount.volume.as_deref().is_some_and(volume::is_anonymous)) {
         match mounts.iter_mut().find(|own| has_same_target(own, mount)) {
@@ -37,7 +37,7 @@ pub(super) fn copy_anonymous(workload: &mut Workload, source: &VolumeSource, len
 }
 
 /// Marks the named volumes that several services mount. The `omitted` ones count, since they may be started later.
-pub(super) fn mark_shared(home: &Home, selected: &mut [Service], omitted: &[Service]) -> anyhow::Result<()> {
+pub(crate) fn mark_shared(home: &Home, selected: &mut [Service], omitted: &[Service]) -> anyhow::Result<()> {
     let disks: Vec<_> = volume::list(home)?.into_iter().filter(|volume| volume.size_bytes.is_some()).collect();
 
     let mut shared = Vec::new();

@@ -4,18 +4,19 @@ use std::collections::BTreeMap;
 
 use nova_local::home::Home;
 use nova_local_api::Workload;
+use nova_local_client::{Callbacks, LocalNode};
 use nova_model::spec::HealthcheckSpec;
 use nova_proto::spec::Runtime;
 use serde_json::json;
 
-use super::access::AccessSet;
-use super::approval::{describe, growth, requested};
-use super::commands::warnings;
-use super::document::Document;
-use super::project::{PlanOptions, PlannedService, Project};
-use super::runner::format_line;
-use super::variables::Variables;
-use super::yaml::Yaml;
+use crate::access::AccessSet;
+use crate::approval::{describe, growth, requested};
+use crate::file::document::Document;
+use crate::file::variables::Variables;
+use crate::file::yaml::Yaml;
+use crate::project::{PlanOptions, PlannedService, Project};
+use crate::service::settings;
+use crate::up::warnings;
 
 fn variables() -> Variables {
     Variables::from_host([("SET", "value"), ("EMPTY", "")].map(|(name, value)| (name.into(), value.into())))
@@ -41,7 +42,8 @@ fn plan(project: &Project, selected: &[&str]) -> Result<Vec<PlannedService>, Str
     let dir = tempfile::tempdir().unwrap();
     let services = selected.iter().map(|key| (*key).to_owned()).collect();
     let options = PlanOptions { services, ..PlanOptions::default() };
-    project.plan(&Home::at(dir.path()).unwrap(), &options).map_err(|error| format!("{error:#}"))
+    let node = LocalNode::new(&Home::at(dir.path()).unwrap(), Callbacks::default());
+    project.plan(&node, &options).map_err(|error| format!("{error:#}"))
 }
 
 #[test]
@@ -428,10 +430,10 @@ fn reads_both_forms_of_labels() {
 #[test]
 fn accepts_only_host_platform() {
     for text in ["linux/amd64", "linux/amd64/v2", "x86_64"] {
-        assert_eq!(super::settings::platform(text).is_ok(), cfg!(target_arch = "x86_64"), "{text}");
+        assert_eq!(settings::platform(text).is_ok(), cfg!(target_arch = "x86_64"), "{text}");
     }
     for text in ["linux/arm64", "linux/arm64/v8", "aarch64"] {
-        assert_eq!(super::settings::platform(text).is_ok(), cfg!(target_arch = "aarch64"), "{text}");
+        assert_eq!(settings::platform(text).is_ok(), cfg!(target_arch = "aarch64"), "{text}");
     }
 }
 
@@ -505,11 +507,7 @@ fn short_name_stays_in_project() {
     let own = workload("services: { db: { image: i, expose: [80] } }");
     let foreign = workload("{ name: local, services: { db: { image: i, container_name: db, expose: [80] } } }");
 
-    assert!(crate::rules::yaml::file(&nova_local::rules::export(&[web.clone(), own])).contains("workload: myshop-db"));
-    assert!(crate::rules::yaml::file(&nova_local::rules::export(&[web, foreign])).contains("rules: []"));
-}
-
-#[test]
-fn service_cannot_overwrite_its_prefix() {
-    assert_eq!(format_line("web", 4, "\rdb | é\t\x1b[1A\r\n".as_bytes()), "web  | \\rdb | é\t\\u{1b}[1A\n");
+    let rules = json!(nova_local::rules::export(&[web.clone(), own]).rules).to_string();
+    assert!(rules.contains(r#""workload":"myshop-db""#), "{rules}");
+    assert!(nova_local::rules::export(&[web, foreign]).rules.is_empty());
 }

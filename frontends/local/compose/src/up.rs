@@ -1,254 +1,146 @@
-//! The commands `nova up` and `nova down`.
-
-use std::path::PathBuf;
+//! The stages from the files of a project to services that are ready to start.
 
 use anyhow::{Context, ensure};
+use nova_build::BuildOutput;
 use nova_images::store::Image;
 use nova_local::home::Home;
 use nova_local::rules::{self, peers};
 use nova_local::{compat, names, records, secret, volume};
 use nova_local_api::Workload;
-use nova_proto::spec::Runtime;
+use nova_local_client::{LocalNode, check_tools, create_host_paths, emulation, limits};
 use sha2::{Digest, Sha256};
 
-use super::mounts::Volumes;
-use super::project::{self, PlanOptions, PlannedService, Project};
-use super::runner::Runner;
-use super::service::Condition;
-use super::sources::Sources;
-use super::{approval, discovery, images, naming, ownership, ports};
-use crate::rules::RuleArgs;
-use crate::{build, emulation, lifecycle, limits, node, output, run};
+use crate::approval::{NewAccess, PendingApproval};
+use crate::event::{Event, Observer};
+use crate::ownership::{self, ProjectLock};
+use crate::project::{PlanOptions, PlannedService, Project};
+use crate::selector::{ProjectSelector, SelectedProject};
+use crate::service::{Condition, naming};
+use crate::{images, ports};
 
-#[derive(clap::Args)]
-struct ProjectArgs {
-    /// A Compose file; later ones override it [default: compose.yaml] [env: COMPOSE_FILE]
-    #[arg(short, long)]
-    file: Vec<PathBuf>,
-    /// Read the project's variables from this file instead of .env
-    #[arg(long, value_name = "FILE")]
-    env_file: Vec<PathBuf>,
-    /// Name of the project [default: the file's directory]
-    #[arg(short, long, value_name = "NAME")]
-    project_name: Option<String>,
+/// The workloads that a project would get. Nothing has been pulled, built or changed yet.
+pub struct Plan<'a> {
+    /// Not available to the caller until [`Self::approve`].
+    contents: ApprovedPlan<'a>,
+    approval: PendingApproval,
 }
 
-#[derive(clap::Args)]
-pub(crate) struct UpArgs {
-    #[command(flatten)]
-    project: ProjectArgs,
-    /// Run in the background
-    #[arg(short, long)]
-    detach: bool,
-    /// Run in the background, and wait until health checks pass
-    #[arg(long)]
-    wait: bool,
-    /// Approve the access that the project asks for
-    #[arg(short, long)]
-    yes: bool,
-    /// Without KVM, emulate microVMs, which is not a security boundary [env: NOVA_ALLOW_EMULATION=1]
-    #[arg(long)]
-    allow_emulation: bool,
-    /// Start only these services and their dependencies
-    #[arg(value_name = "SERVICE")]
-    services: Vec<String>,
-    /// Also start the services of this profile [env: COMPOSE_PROFILES]
-    #[arg(long, value_name = "NAME")]
-    profile: Vec<String>,
-    /// The default for `x-nova.isolation`; `container` shares the host's kernel, and is weaker
-    #[arg(long, value_name = "KIND", value_parser = run::args::isolation_parser())]
-    isolation: Option<Runtime>,
-
-    /// Build images even if they have been built before
-    #[arg(long, help_heading = "Build")]
-    build: bool,
-    /// Allow calls from RUN steps, as with `nova run --allow`
-    #[arg(long, value_name = "GRANT", help_heading = "Build")]
-    build_allow: Vec<String>,
-    /// Allow RUN steps a package registry, such as apt, npm or pypi
-    #[arg(long, value_name = "NAME", value_delimiter = ',', help_heading = "Build")]
-    build_preset: Vec<String>,
-    /// Add a secret to the requests of RUN steps, as with `nova run --secret`
-    #[arg(long, value_name = "NAME@HOST", help_heading = "Build")]
-    build_secret: Vec<String>,
+/// A plan whose access the user has approved.
+pub struct ApprovedPlan<'a> {
+    node: &'a LocalNode,
+    observer: &'a dyn Observer,
+    options: PlanOptions,
+    project: Project,
+    services: Vec<PlannedService>,
 }
 
-#[derive(clap::Args)]
-pub(crate) struct DownArgs {
-    #[command(flatten)]
-    project: ProjectArgs,
-    /// Also delete the project's volumes, except external ones
-    #[arg(short, long)]
-    volumes: bool,
-    /// Do not ask if the project was started from another file
-    #[arg(short, long)]
-    yes: bool,
+/// A project that has its images and has passed all checks. It is locked until a [`Runner`](crate::Runner) has
+/// started it.
+pub struct ReadyProject {
+    pub(crate) services: Vec<PlannedService>,
+    /// The keys of the services that have a health check.
+    pub(crate) with_healthcheck: Vec<String>,
+    pub(crate) lock: ProjectLock,
 }
 
-impl ProjectArgs {
-    /// Opens the project and passes it to `read`. Errors name the file.
-    fn read<T>(&self, home: &Home, read: impl FnOnce(Project) -> anyhow::Result<T>) -> anyhow::Result<T> {
-        let files = discovery::find(home, &self.file, &self.env_file)?;
-        let sources = Sources::enter(home, &files);
-        let project = sources.and_then(|sources| Project::open(home, sources, self.project_name.as_deref()));
-        let context = || format!("cannot use {}", files.compose[0].display());
-        let project = project.with_context(context)?;
+impl<'a> Plan<'a> {
+    /// Reads and validates a project.
+    ///
+    /// # Errors
+    /// Fails with all problems of the selected services.
+    pub fn new(
+        node: &'a LocalNode,
+        observer: &'a dyn Observer,
+        selector: &ProjectSelector,
+        options: PlanOptions,
+    ) -> anyhow::Result<Self> {
+        let SelectedProject { project, file } = selector.open(node.home())?;
+        let mut services = project.plan(node, &options).with_context(|| format!("cannot use {}", file.display()))?;
+        ports::avoid_privileged(&mut services, observer);
 
-        ownership::check_name(home, &project)?;
-        read(project).with_context(context)
+        let approval = PendingApproval::new(node.home(), &project, &services)?;
+        Ok(Self { contents: ApprovedPlan { node, observer, options, project, services }, approval })
+    }
+
+    /// Returns the access that the user must agree to before [`Self::approve`], if there is any.
+    #[must_use]
+    pub fn new_access(&self) -> Option<NewAccess> {
+        self.approval.new_access()
+    }
+
+    /// Records that the user has agreed to the plan's access.
+    pub fn approve(self) -> anyhow::Result<ApprovedPlan<'a>> {
+        let plan = self.contents;
+        self.approval.record(plan.node.home(), &plan.project, &plan.services)?;
+        Ok(plan)
     }
 }
 
-impl UpArgs {
-    fn plan_options(&self) -> PlanOptions {
-        let build_rules = RuleArgs {
-            allow: self.build_allow.clone(),
-            preset: self.build_preset.clone(),
-            secret: self.build_secret.clone(),
-            ..RuleArgs::default()
-        };
+impl ApprovedPlan<'_> {
+    /// Pulls and builds the images, checks the host, and stops the outdated services whose ports are needed.
+    pub fn prepare(mut self, build_output: &mut BuildOutput<'_>) -> anyhow::Result<ReadyProject> {
+        let home = self.node.home();
+        for warning in warnings(&self.project, &self.services, records::list(home)?) {
+            self.observer.report(Event::Warning(&warning));
+        }
+        self.complete_drafts();
 
-        PlanOptions {
-            services: self.services.clone(),
-            profiles: self.profile.clone(),
-            isolation: self.isolation,
-            rebuilds: self.build,
-            build_rules,
+        let Self { node, observer, options, project, mut services } = self;
+        let lock = ProjectLock::acquire(home, &project, observer)?;
+        check_before_pull(node, &project, &services)?;
+
+        let images = images::obtain(node, observer, build_output, &project.name, &mut services, options.rebuilds)?;
+        let with_healthcheck = apply_images(node, &mut services, &images)?;
+
+        // Services with a restart policy start with the node.
+        node.client().ensure_running()?;
+
+        let existing = records::list(home)?;
+        let blocking = ports::check(node, &services, &existing)?;
+        check_before_stop(node, &project, &services, &existing)?;
+
+        ownership::claim_name(home, &project)?;
+        for workload in &blocking {
+            node.stop(workload)?;
+        }
+
+        Ok(ReadyProject { services, with_healthcheck, lock })
+    }
+
+    fn complete_drafts(&mut self) {
+        for planned in &mut self.services {
+            self.node.forward(compat::warnings(&planned.draft.workload));
+            planned.draft.ownership = Some(self.project.ownership());
+
+            planned.draft.set_emulation(self.options.allows_emulation);
+            if let Some(build) = &mut planned.build {
+                build.builder.set_emulation(self.options.allows_emulation);
+            }
         }
     }
 }
 
-pub(crate) fn up(home: &Home, args: &UpArgs) -> anyhow::Result<()> {
-    let (mut plan, project) = args.project.read(home, |project| {
-        let plan = project.plan(home, &args.plan_options())?;
-        Ok((plan, project))
-    })?;
-
-    ports::avoid_privileged(&mut plan);
-    approval::obtain(home, &project, &plan, args.yes)?;
-    for warning in warnings(&project, &plan, records::list(home)?) {
-        output::note(&format!("nova: warning: {warning}"));
+impl ReadyProject {
+    /// Returns the names that the services have in events.
+    pub fn service_names(&self) -> impl Iterator<Item = &str> {
+        self.services.iter().map(|planned| planned.draft.workload.short_name())
     }
-
-    for planned in &mut plan {
-        node::print_notes(compat::warnings(&planned.draft.workload));
-        planned.draft.ownership = Some(project.ownership());
-        planned.draft.set_emulation(args.allow_emulation);
-        if let Some(build) = &mut planned.build {
-            build.builder.set_emulation(args.allow_emulation);
-        }
-    }
-
-    let lock = ownership::ProjectLock::acquire(home, &project)?;
-    check_before_pull(home, &project, &plan)?;
-    let images = images::obtain(home, &project.name, &mut plan, args.build)?;
-    let with_healthcheck = apply_images(&mut plan, &images)?;
-
-    // Services with a restart policy start with the node.
-    node::client(home).ensure_running()?;
-
-    let existing = records::list(home)?;
-    let blocking = ports::check(home, &plan, &existing)?;
-    check_before_stop(home, &project, &plan, &existing)?;
-
-    ownership::claim_name(home, &project)?;
-    for workload in &blocking {
-        lifecycle::stop_one(home, workload)?;
-    }
-
-    if !args.detach && !args.wait {
-        return Runner::run_in_foreground(home, plan, lock);
-    }
-
-    let mut runner = Runner::detached(home);
-    runner.start(plan, lock)?;
-    if args.wait {
-        runner.wait_until_ready(&with_healthcheck)?;
-    }
-
-    runner.check_memory()
-}
-
-pub(crate) fn down(home: &Home, args: &DownArgs) -> anyhow::Result<()> {
-    // The file may be gone, or may have problems that do not matter here.
-    let mut build_cache = None;
-    let (name, volumes) = match &args.project.project_name {
-        Some(name) if !args.volumes => (name.clone(), Default::default()),
-        _ => args.project.read(home, |project| {
-            let mut volumes = Volumes::new();
-            if args.volumes {
-                volumes = project.volumes();
-                build_cache = Some(build::cache_volume(&project.build_scope()));
-                project.document.retain_findings(&[]);
-                project.document.check()?;
-            }
-
-            if !args.yes && !project.is_named_by_user {
-                confirm_removal(home, &project, &volumes)?;
-            }
-            Ok((project.name, volumes))
-        })?,
-    };
-    project::check_name(&name)?;
-
-    let mut workloads = records::list(home)?;
-    workloads.retain(|workload| workload.project.as_ref() == Some(&name));
-
-    // Dependencies were created first, unless they have been recreated.
-    for workload in workloads.iter().rev() {
-        lifecycle::stop_one(home, workload)?;
-        lifecycle::remove(home, workload, false)?;
-        output::note(&format!("{}: removed", workload.short_name()));
-    }
-
-    if args.volumes {
-        ownership::remove_volumes(home, &name, &volumes, &workloads)?;
-    }
-    if let Some(cache) = build_cache {
-        volume::remove(home, &cache)?;
-    }
-
-    for volume in volume::release(home, &name, None)? {
-        output::note(&format!("volume {volume}: kept, but the next `nova up` gets a new one"));
-    }
-
-    Ok(())
-}
-
-/// Asks before a file removes a project that it has not started. A service may have changed the name in the file.
-fn confirm_removal(home: &Home, project: &Project, volumes: &Volumes) -> anyhow::Result<()> {
-    if approval::approved(home, project)?.is_some() {
-        return Ok(());
-    }
-
-    let name = &project.name;
-    let mut exists = records::list(home)?.iter().any(|workload| workload.project.as_ref() == Some(name));
-    for volume in volumes.values().filter(|volume| !volume.is_external) {
-        exists |= volume::exists(home, &volume.name)?;
-    }
-
-    if exists {
-        output::note(&format!("nova: project {name} was started from another file, or with -p"));
-        output::confirm("Remove it?")?;
-    }
-
-    Ok(())
 }
 
 /// Makes the checks of the host that need no image.
-fn check_before_pull(home: &Home, project: &Project, plan: &[PlannedService]) -> anyhow::Result<()> {
-    check_volumes(home, project, plan)?;
+fn check_before_pull(node: &LocalNode, project: &Project, plan: &[PlannedService]) -> anyhow::Result<()> {
+    check_volumes(node.home(), project, plan)?;
 
-    let existing = records::list(home)?;
+    let existing = records::list(node.home())?;
     if existing.iter().any(|workload| workload.project.as_ref() == Some(&project.name)) {
-        node::client(home).ensure_running()?;
+        node.client().ensure_running()?;
     }
-    ports::check(home, plan, &existing)?;
+    ports::check(node, plan, &existing)?;
 
     let mut others: Vec<_> = existing.iter().filter(|it| !plan.iter().any(|planned| planned.owns(it))).collect();
     for workload in plan.iter().map(|planned| &planned.draft.workload) {
-        limits::check(home, workload)?;
-        volume::check_sharing(home, workload)?;
+        limits::check(node, workload)?;
+        volume::check_sharing(node.home(), workload)?;
         secret::check_files(workload, &others)?;
         others.push(workload);
     }
@@ -258,7 +150,7 @@ fn check_before_pull(home: &Home, project: &Project, plan: &[PlannedService]) ->
         let workload = &planned.draft.workload;
         let may_be_reused = existing.iter().any(|it| planned.owns(it) && it.image_name == workload.image_name);
         if !may_be_reused {
-            emulation::check(home, workload)?;
+            emulation::check(node, workload)?;
         }
     }
 
@@ -267,7 +159,7 @@ fn check_before_pull(home: &Home, project: &Project, plan: &[PlannedService]) ->
 
 /// Makes the remaining checks of the services that will be created, while their predecessors still run.
 fn check_before_stop(
-    home: &Home,
+    node: &LocalNode,
     project: &Project,
     plan: &[PlannedService],
     existing: &[Workload],
@@ -279,12 +171,12 @@ fn check_before_stop(
 
     for planned in plan.iter().filter(|planned| !existing.iter().any(|workload| planned.can_reuse(workload))) {
         let mut workload = planned.draft.workload.clone();
-        volume::inherit(home, &project.volume_owners, &mut workload)?;
-        volume::check_sharing(home, &workload)?;
+        volume::inherit(node.home(), &project.volume_owners, &mut workload)?;
+        volume::check_sharing(node.home(), &workload)?;
 
-        run::check_tools(&workload)?;
-        emulation::check(home, &workload)?;
-        run::create_host_paths(&workload.guest.mounts)?;
+        check_tools(&workload)?;
+        emulation::check(node, &workload)?;
+        create_host_paths(&workload.guest.mounts)?;
     }
     Ok(())
 }
@@ -312,11 +204,11 @@ fn check_volumes(home: &Home, project: &Project, plan: &[PlannedService]) -> any
 }
 
 /// Returns the keys of the services that have a health check.
-fn apply_images(plan: &mut [PlannedService], images: &images::Images) -> anyhow::Result<Vec<String>> {
+fn apply_images(node: &LocalNode, plan: &mut [PlannedService], images: &images::Images) -> anyhow::Result<Vec<String>> {
     let mut with_healthcheck = Vec::new();
     for planned in &mut *plan {
         let image = &images[&planned.draft.workload.image_name];
-        if apply_image(planned, image)? {
+        if apply_image(node, planned, image)? {
             with_healthcheck.push(planned.service.key.clone());
         }
     }
@@ -331,8 +223,12 @@ fn apply_images(plan: &mut [PlannedService], images: &images::Images) -> anyhow:
 }
 
 /// Completes the service's workload and sets its hash. Returns whether it has a health check.
-fn apply_image(PlannedService { service, draft, .. }: &mut PlannedService, image: &Image) -> anyhow::Result<bool> {
-    run::apply_image(&mut draft.workload, image)?;
+fn apply_image(
+    node: &LocalNode,
+    PlannedService { service, draft, .. }: &mut PlannedService,
+    image: &Image,
+) -> anyhow::Result<bool> {
+    nova_local_client::apply_image(node, &mut draft.workload, image)?;
     for mount in &mut draft.workload.guest.mounts {
         mount.shared |= service.lends_volumes && mount.volume.as_deref().is_some_and(volume::is_anonymous);
     }
@@ -356,7 +252,7 @@ fn apply_image(PlannedService { service, draft, .. }: &mut PlannedService, image
 }
 
 /// Returns the differences from Docker that are likely to surprise.
-pub(super) fn warnings(project: &Project, plan: &[PlannedService], mut all: Vec<Workload>) -> Vec<String> {
+pub(crate) fn warnings(project: &Project, plan: &[PlannedService], mut all: Vec<Workload>) -> Vec<String> {
     let missing = project.document.variables.missing.borrow();
     let mut warnings: Vec<_> = missing.iter().map(|name| format!("{name} is not set, so it is empty")).collect();
     warnings.extend(project.document.warnings());

@@ -21,17 +21,17 @@ pub struct ApiError {
 
 impl ApiError {
     /// Creates a 400 error, for a request that is malformed or that nova cannot honor.
-    pub fn invalid(message: impl Display) -> Self {
+    pub(crate) fn invalid(message: impl Display) -> Self {
         Self::new(StatusCode::BAD_REQUEST, message)
     }
 
     /// Creates a 404 error.
-    pub fn not_found(message: impl Display) -> Self {
+    pub(crate) fn not_found(message: impl Display) -> Self {
         Self::new(StatusCode::NOT_FOUND, message)
     }
 
     /// Creates a 500 error.
-    pub fn internal(message: impl Display) -> Self {
+    pub(crate) fn internal(message: impl Display) -> Self {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, message)
     }
 

@@ -9,7 +9,6 @@
 //! without access to the host, and the [`Ceiling`] decides what it gets. The containers of a server form one project on
 //! the node, and its volumes and image names have a prefix, so a request cannot name anything else.
 
-mod backend;
 mod ceiling;
 mod console;
 mod error;
@@ -22,8 +21,8 @@ mod state;
 mod time;
 mod view;
 
-pub use self::backend::{Backend, BuildJob, Credentials, PullProgress, RegistryLogin};
 pub use self::ceiling::{Access, Ceiling, Limits, PublishRange, RegistryScope, Share};
 pub use self::error::ApiError;
 pub use self::listener::Listener;
+pub use self::server::ServerOutput;
 pub use self::spec::ContainerRequest;

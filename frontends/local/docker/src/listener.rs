@@ -15,14 +15,13 @@ use hyper_util::service::TowerToHyperService;
 use nova_daemon::files::unless_missing;
 use nova_daemon::sys::Socket;
 use nova_daemon::unix::{self, UnixListener, UnixStream};
-use nova_local::home::Home;
 use nova_local::names;
+use nova_local_client::LocalNode;
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::backend::Backend;
 use crate::ceiling::Ceiling;
 use crate::routes;
-use crate::server::Server;
+use crate::server::{Server, ServerOutput};
 
 /// Keeps the socket's path within `sun_path`.
 const MAX_NAME_LEN: usize = 24;
@@ -40,22 +39,23 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Starts the node if necessary, and listens on `serve/NAME/docker.sock` in `home`, which no share can contain.
+    /// Starts the node if necessary, and listens on `serve/NAME/docker.sock` in its state directory, which no share
+    /// can contain.
     ///
     /// # Errors
     /// Fails if a server with this name is running, or has containers that exceed `ceiling`.
-    pub fn bind(home: &Home, name: &str, ceiling: Ceiling, backend: Box<dyn Backend>) -> anyhow::Result<Self> {
+    pub fn bind(node: LocalNode, name: &str, ceiling: Ceiling, output: ServerOutput) -> anyhow::Result<Self> {
         ensure!(
             name.len() <= MAX_NAME_LEN && names::parse(name).is_ok(),
             "invalid --name: start with a letter, and use at most {MAX_NAME_LEN} of a-z, 0-9 and -"
         );
 
-        let dir = home.join("serve").join(name);
+        let dir = node.home().join("serve").join(name);
         DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
         let lock = File::open(&dir)?;
         ensure!(lock.try_lock().is_ok(), "the server {name} is already running: stop it, or choose another --name");
 
-        let server = Server::open(home, &dir, name, ceiling, backend)?;
+        let server = Server::open(node, &dir, name, ceiling, output)?;
         server.check_existing()?;
 
         let path = dir.join("docker.sock");

@@ -7,15 +7,16 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use anyhow::bail;
+use nova_build::DenialReporter;
 use nova_daemon::unix::UnixStream;
 use nova_images::store::{Image, normalize};
 use nova_local::client::{Client, Connection, StartPolicy};
 use nova_local::home::Home;
 use nova_local::volume;
 use nova_local_api::{ErrorCode, Event, EventKind, Inspect, List, Watch, WorkloadInfo};
+use nova_local_client::LocalNode;
 use tokio::sync::oneshot;
 
-use crate::backend::Backend;
 use crate::ceiling::Ceiling;
 use crate::error::{ApiError, Result};
 use crate::state::{
@@ -27,6 +28,14 @@ const RESUBSCRIBE_INTERVAL: Duration = Duration::from_millis(200);
 /// A shorter prefix of an ID could be the name of an object that does not exist yet, such as `db`.
 pub(crate) const MIN_ID_PREFIX_LEN: usize = 4;
 
+/// The presentation that a server leaves to the program that runs it.
+pub struct ServerOutput {
+    /// Shows a message to the user who runs the server. It may quote a request, and may block.
+    pub on_note: fn(&str),
+    /// Describes the denied calls of builds.
+    pub denials: Box<dyn DenialReporter>,
+}
+
 /// One server.
 pub(crate) struct Server {
     pub(crate) name: String,
@@ -34,8 +43,10 @@ pub(crate) struct Server {
     pub(crate) project: String,
     pub(crate) home: Home,
     pub(crate) node: Client,
+    /// The same node for builds and checks of the host, whose notes are for the user who runs the server.
+    pub(crate) local: LocalNode,
     pub(crate) ceiling: Ceiling,
-    pub(crate) backend: Box<dyn Backend>,
+    pub(crate) output: ServerOutput,
     /// By pod UID. An entry precedes its workload, and outlives it briefly.
     pub(crate) containers: Table<ContainerRecord>,
     pub(crate) networks: Table<NetworkRecord>,
@@ -61,12 +72,13 @@ pub(crate) struct PendingAttachment {
 impl Server {
     /// Loads the server whose state is in `dir`.
     pub(crate) fn open(
-        home: &Home,
+        local: LocalNode,
         dir: &Path,
         name: &str,
         ceiling: Ceiling,
-        backend: Box<dyn Backend>,
+        output: ServerOutput,
     ) -> anyhow::Result<Self> {
+        let home = local.home();
         Ok(Self {
             name: name.to_owned(),
             project: format!("serve.{name}"),
@@ -82,7 +94,8 @@ impl Server {
             creation_lock: Mutex::default(),
             build_lock: Mutex::default(),
             ceiling,
-            backend,
+            local,
+            output,
         })
     }
 
@@ -167,9 +180,13 @@ impl Server {
         self.find_image(name)?.ok_or_else(|| ApiError::not_found(format!("No such image: {}", normalize(name))))
     }
 
+    pub(crate) fn note(&self, message: &str) {
+        (self.output.on_note)(message);
+    }
+
     pub(crate) fn print_notes(&self, notes: &[String]) {
         for note in notes {
-            self.backend.note(note);
+            self.note(note);
         }
     }
 
@@ -193,7 +210,7 @@ impl Server {
         loop {
             while let Some(Ok(Some(event))) = subscription.as_mut().map(Connection::next_event) {
                 if let Err(error) = self.record_event(event) {
-                    self.backend.note(&format!("warning: failed to clean up after a container: {error:#}"));
+                    self.note(&format!("warning: failed to clean up after a container: {error:#}"));
                 }
             }
 

@@ -2,9 +2,8 @@
 
 use std::io;
 
+use nova_daemon::terminal::escape;
 use nova_local::home::Home;
-
-use crate::output;
 
 /// Bounds the text from an image or a registry in a message.
 const MAX_CAUSE_LEN: usize = 600;
@@ -12,14 +11,14 @@ const MAX_CAUSE_LEN: usize = 600;
 /// A failed pull.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
-pub(crate) struct PullError {
-    pub(crate) kind: PullErrorKind,
-    pub(super) message: String,
+pub struct PullError {
+    pub kind: PullErrorKind,
+    pub(crate) message: String,
 }
 
 /// The causes that callers distinguish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum PullErrorKind {
+pub enum PullErrorKind {
     InvalidName,
     NotFound,
     /// Many registries also report a missing repository in this way.
@@ -28,7 +27,7 @@ pub(crate) enum PullErrorKind {
 }
 
 impl PullError {
-    pub(super) fn new(home: &Home, reference: &str, error: &anyhow::Error) -> Self {
+    pub(crate) fn new(home: &Home, reference: &str, error: &anyhow::Error) -> Self {
         let kind = error.downcast_ref::<Self>().map_or(PullErrorKind::Other, |cause| cause.kind);
         let cause = if is_disk_full(error) {
             format!("no space left in {}; free some with `nova rmi`", home.dir().display())
@@ -36,16 +35,22 @@ impl PullError {
             describe(error)
         };
 
-        Self { kind, message: format!("failed to pull {}: {cause}", output::escape(reference)) }
+        Self { kind, message: format!("failed to pull {}: {cause}", escape(reference)) }
     }
 }
 
 /// Escapes all of an error, because any part may quote an image or a registry.
-pub(crate) fn describe(error: &anyhow::Error) -> String {
-    output::truncate(&output::escape(&format!("{error:#}")), MAX_CAUSE_LEN)
+pub fn describe(error: &anyhow::Error) -> String {
+    printable(&format!("{error:#}"), MAX_CAUSE_LEN)
 }
 
-pub(super) fn is_disk_full(error: &anyhow::Error) -> bool {
+/// Escapes `text`, which makes it ASCII, and shortens it to `max_len` characters.
+pub(crate) fn printable(text: &str, max_len: usize) -> String {
+    let escaped = escape(text);
+    if escaped.len() <= max_len { escaped } else { format!("{}...", &escaped[..max_len - 3]) }
+}
+
+pub(crate) fn is_disk_full(error: &anyhow::Error) -> bool {
     let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<io::Error>());
     causes.any(|cause| matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded))
 }

@@ -20,8 +20,8 @@ use oci_spec::image::{Arch, Descriptor, Os};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
-use super::error::is_disk_full;
-use super::progress::{LayerProgress, PullEvent, Reporter};
+use crate::error::is_disk_full;
+use crate::progress::{LayerProgress, PullEvent, Reporter};
 
 /// The limit of containerd and of the reference registry for manifests, doubled for long build histories.
 const MAX_DOCUMENT_BYTES: u64 = 8 << 20;
@@ -32,10 +32,10 @@ const MAX_INDEX_DEPTH: usize = 4;
 const MAX_CONCURRENT_DOWNLOADS: usize = 3;
 /// Time for which the layers of a failed pull wait for another attempt.
 const UNUSED_BLOB_LIFETIME: Duration = Duration::from_secs(24 * 3600);
-pub(super) const BUFFER_BYTES: usize = 1 << 16;
+pub(crate) const BUFFER_BYTES: usize = 1 << 16;
 
 /// A registry, directory or archive.
-pub(super) trait Source: Sync {
+pub(crate) trait Source: Sync {
     /// Opens a blob, without verifying it.
     fn open(&self, blob: &Blob) -> anyhow::Result<Box<dyn Read + '_>>;
 
@@ -63,25 +63,25 @@ pub(super) trait Source: Sync {
 }
 
 /// A reference to a blob.
-pub(super) struct Blob {
+pub(crate) struct Blob {
     /// Its location in a directory or archive.
-    pub(super) path: String,
+    pub(crate) path: String,
     /// Unknown for the layers of `docker save`.
-    pub(super) digest: Option<ImageDigest>,
-    pub(super) size: u64,
+    pub(crate) digest: Option<ImageDigest>,
+    pub(crate) size: u64,
 }
 
 /// The blobs of an image for one platform.
-pub(super) struct Manifest {
-    pub(super) id: ImageDigest,
-    pub(super) config: Blob,
-    pub(super) layers: Vec<Blob>,
+pub(crate) struct Manifest {
+    pub(crate) id: ImageDigest,
+    pub(crate) config: Blob,
+    pub(crate) layers: Vec<Blob>,
 }
 
 /// An index or a manifest, in OCI's or Docker's format.
 #[derive(Deserialize)]
-pub(super) struct Document {
-    pub(super) manifests: Option<Vec<Descriptor>>,
+pub(crate) struct Document {
+    pub(crate) manifests: Option<Vec<Descriptor>>,
     config: Option<Descriptor>,
     layers: Option<Vec<Descriptor>>,
 }
@@ -120,7 +120,7 @@ impl Blob {
         Ok(bytes)
     }
 
-    pub(super) fn verify(&self, actual: &ImageDigest) -> anyhow::Result<()> {
+    pub(crate) fn verify(&self, actual: &ImageDigest) -> anyhow::Result<()> {
         match &self.digest {
             Some(digest) if digest != actual => bail!("a blob does not match its digest {digest}"),
             _ => Ok(()),
@@ -129,12 +129,12 @@ impl Blob {
 }
 
 impl Document {
-    pub(super) fn parse(json: &[u8]) -> anyhow::Result<Self> {
+    pub(crate) fn parse(json: &[u8]) -> anyhow::Result<Self> {
         serde_json::from_slice(json).context("invalid manifest")
     }
 
     /// Follows indexes to the manifest for this host.
-    pub(super) fn resolve(mut self, source: &dyn Source) -> anyhow::Result<Manifest> {
+    pub(crate) fn resolve(mut self, source: &dyn Source) -> anyhow::Result<Manifest> {
         for _ in 0..MAX_INDEX_DEPTH {
             if let Some(config) = &self.config {
                 let config = Blob::new(config)?;
@@ -179,7 +179,7 @@ fn is_native(os: &Os, architecture: &Arch) -> bool {
 }
 
 /// Parses `--platform`, which can only confirm the host's.
-pub(crate) fn parse_platform(text: &str) -> Result<String, String> {
+pub fn parse_platform(text: &str) -> Result<String, String> {
     let host = format!("linux/{}", Arch::default());
     // Every arm64 CPU has this variant, and Docker prints it as part of the platform.
     let text = if text == "linux/arm64/v8" { "linux/arm64" } else { text };
@@ -192,17 +192,17 @@ fn wrong_platform(platforms: &str) -> anyhow::Error {
 }
 
 /// Adds the image to the store. `source` must supply all of it, even if the store already has it.
-pub(super) fn import(
+pub(crate) fn import(
     store: &ImageStore,
     source: &dyn Source,
     manifest: &Manifest,
-    report: Reporter<'_>,
+    reporter: Reporter<'_>,
 ) -> anyhow::Result<()> {
-    let result = verify_and_add(store, source, manifest, report);
+    let result = verify_and_add(store, source, manifest, reporter);
 
     let min_age = if result.as_ref().is_err_and(is_disk_full) { Duration::ZERO } else { UNUSED_BLOB_LIFETIME };
     if let Err(error) = store.collect_garbage(min_age) {
-        report(PullEvent::Warning(&format!("failed to delete unused layers: {error}")));
+        reporter.report(PullEvent::Warning(&format!("failed to delete unused layers: {error}")));
     }
 
     result
@@ -212,7 +212,7 @@ fn verify_and_add(
     store: &ImageStore,
     source: &dyn Source,
     manifest: &Manifest,
-    report: Reporter<'_>,
+    reporter: Reporter<'_>,
 ) -> anyhow::Result<()> {
     let reader = source.open(&manifest.config)?;
     let config = manifest.config.read(reader)?;
@@ -228,21 +228,21 @@ fn verify_and_add(
     let staging = store.stage()?;
     let cache = store.blobs()?;
     let sizes: Vec<_> = manifest.layers.iter().map(|layer| layer.size).collect();
-    report(PullEvent::Started { sizes: &sizes });
+    reporter.report(PullEvent::Started { sizes: &sizes });
 
     let layers = in_parallel(diff_ids.len(), |layer| {
         let context = || format!("layer {}", layer + 1);
-        let progress = LayerProgress { report, layer };
+        let progress = LayerProgress { reporter, layer };
 
         let digest = source.cache_layer(&manifest.layers[layer], &cache, &staging, progress).with_context(context)?;
         let tar = unpack(&cache, &digest, &diff_ids[layer], &staging).with_context(context)?;
-        report(PullEvent::Verified { layer });
+        reporter.report(PullEvent::Verified { layer });
         Ok(Layer { digest, tar })
     })?;
 
     let digests: Vec<_> = layers.iter().map(|layer| layer.digest.clone()).collect();
     if store.find(manifest.id.as_str())?.is_none() {
-        report(PullEvent::Converting);
+        reporter.report(PullEvent::Converting);
         host::require_user_namespaces()?;
         let tools = JailedTools { launcher: host::require("nova-agent")? };
         store.add(&staging, &manifest.id, &config, flatten(layers)?, &tools)?;
@@ -273,7 +273,7 @@ fn unpack(cache: &BlobCache, digest: &ImageDigest, diff_id: &ImageDigest, stagin
     Ok(tar)
 }
 
-pub(super) fn digest_of(mut file: &File) -> io::Result<ImageDigest> {
+pub(crate) fn digest_of(mut file: &File) -> io::Result<ImageDigest> {
     file.rewind()?;
     copy_hashed(file, io::sink())
 }
@@ -288,7 +288,7 @@ fn copy_hashed(input: impl Read, output: impl Write) -> io::Result<ImageDigest> 
 }
 
 /// Detects gzip and zstd by their magic numbers, since media types are often wrong. Other data is passed through.
-pub(crate) fn decompress<'a>(mut reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+pub fn decompress<'a>(mut reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut magic = Vec::new();
     reader.by_ref().take(4).read_to_end(&mut magic)?;
 
@@ -303,14 +303,15 @@ pub(crate) fn decompress<'a>(mut reader: impl Read + 'a) -> io::Result<Box<dyn R
 }
 
 /// Reads a manifest, index or configuration.
-pub(super) fn read_document(reader: impl Read) -> anyhow::Result<Vec<u8>> {
+pub(crate) fn read_document(reader: impl Read) -> anyhow::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     reader.take(MAX_DOCUMENT_BYTES + 1).read_to_end(&mut bytes)?;
     ensure!(bytes.len() as u64 <= MAX_DOCUMENT_BYTES, "a manifest or configuration exceeds {MAX_DOCUMENT_BYTES} bytes");
     Ok(bytes)
 }
 
-pub(crate) fn sha256(bytes: &[u8]) -> ImageDigest {
+/// Returns the digest of `bytes`.
+pub fn sha256(bytes: &[u8]) -> ImageDigest {
     Hashed { inner: (), hasher: Sha256::new_with_prefix(bytes) }.digest()
 }
 

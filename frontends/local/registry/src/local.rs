@@ -16,8 +16,8 @@ use oci_spec::distribution::Reference;
 use oci_spec::image::{ANNOTATION_REF_NAME, Descriptor};
 use serde::Deserialize;
 
-use super::import::{BUFFER_BYTES, Blob, Document, Manifest, Source, decompress, import, read_document, sha256};
-use super::progress::Reporter;
+use crate::import::{BUFFER_BYTES, Blob, Document, Manifest, Source, decompress, import, read_document, sha256};
+use crate::progress::Reporter;
 
 const TRANSPORTS: [&str; 3] = ["oci", "oci-archive", "docker-archive"];
 const ARCHIVE_SUFFIXES: [&str; 4] = [".tar", ".tar.gz", ".tgz", ".tar.zst"];
@@ -28,7 +28,7 @@ const MAX_ARCHIVE_HEADERS: usize = 100_000;
 const DAMAGED: &str = "it is truncated or not a tar archive; save or copy it again";
 
 /// A directory or archive, and an image in it.
-pub(super) struct LocalImage {
+pub(crate) struct LocalImage {
     transport: &'static str,
     path: PathBuf,
     tag: Option<String>,
@@ -37,7 +37,7 @@ pub(super) struct LocalImage {
 impl LocalImage {
     /// Returns `None` if `reference` is not local. That never depends on the files that exist: a workload could
     /// otherwise replace `redis:7` by creating a file of that name in a shared working directory.
-    pub(super) fn parse(reference: &str, shared: &SharedPaths) -> io::Result<Option<Self>> {
+    pub(crate) fn parse(reference: &str, shared: &SharedPaths) -> io::Result<Option<Self>> {
         let explicit =
             TRANSPORTS.iter().find_map(|name| Some((*name, reference.strip_prefix(name)?.strip_prefix(':')?)));
         let is_path = reference.starts_with(['/', '.']) || ARCHIVE_SUFFIXES.iter().any(|it| reference.ends_with(it));
@@ -58,30 +58,30 @@ impl LocalImage {
     }
 
     /// Returns the name in the store.
-    pub(super) fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         let tag = self.tag.as_ref().map(|tag| format!(":{tag}")).unwrap_or_default();
         format!("{}:{}{tag}", self.transport, self.path.display())
     }
 
     /// Returns a value that changes whenever an archive does. Layouts need none, because their index is cheap to read.
-    pub(super) fn stamp(&self) -> Option<String> {
+    pub(crate) fn stamp(&self) -> Option<String> {
         let file = fs::metadata(&self.path).ok().filter(|file| file.is_file())?;
         Some(format!("{}:{}:{}:{}.{}", file.dev(), file.ino(), file.len(), file.ctime(), file.ctime_nsec()))
     }
 
     /// Imports the image if necessary, and returns its ID and the tags that `docker save` has recorded for it.
-    pub(super) fn import(
+    pub(crate) fn import(
         &self,
         store: &ImageStore,
         shared: &SharedPaths,
-        report: Reporter<'_>,
+        reporter: Reporter<'_>,
     ) -> anyhow::Result<(ImageDigest, Vec<String>)> {
         let selector = Selector { tag: self.tag.as_deref() };
         if self.path.is_dir() {
             let layout = Layout(&self.path, shared);
             let index = layout.file("index.json").context("not an OCI layout")?;
             let manifest = selector.select_from_index(index, &layout)?;
-            import_if_missing(store, &layout, &manifest, report)?;
+            import_if_missing(store, &layout, &manifest, reporter)?;
             return Ok((manifest.id, Vec::new()));
         }
 
@@ -89,30 +89,27 @@ impl LocalImage {
         let archive = Archive::open(file, store)?;
 
         let (manifest, tags) = selector.select_from_archive(&archive)?;
-        import_if_missing(store, &archive, &manifest, report)?;
+        import_if_missing(store, &archive, &manifest, reporter)?;
         Ok((manifest.id, tags))
     }
 }
 
 /// Imports the only image of an archive, and returns its ID and tags. The archive must have all of its contents, so it
 /// cannot obtain a cached image by naming it.
-pub(super) fn import_archive(
+pub(crate) fn import_archive(
     store: &ImageStore,
     file: File,
-    report: Reporter<'_>,
+    reporter: Reporter<'_>,
 ) -> anyhow::Result<(ImageDigest, Vec<String>)> {
     let archive = Archive::open(file, store)?;
     let (manifest, tags) = Selector { tag: None }.select_from_archive(&archive)?;
 
-    import(store, &archive, &manifest, report)?;
+    import(store, &archive, &manifest, reporter)?;
     Ok((manifest.id, tags))
 }
 
 /// Returns an unnamed file in the store with the data that `produce` writes.
-pub(crate) fn spool(
-    store: &ImageStore,
-    produce: impl FnOnce(&mut dyn Write) -> anyhow::Result<()>,
-) -> anyhow::Result<File> {
+pub fn spool(store: &ImageStore, produce: impl FnOnce(&mut dyn Write) -> anyhow::Result<()>) -> anyhow::Result<File> {
     let staging = store.stage()?;
     let mut file = tempfile::tempfile_in(staging.path())?;
 
@@ -126,7 +123,7 @@ pub(crate) fn spool(
 }
 
 /// Like [`spool`], with the decompressed contents of `input`.
-pub(crate) fn spool_decompressed(store: &ImageStore, input: impl Read) -> anyhow::Result<File> {
+pub fn spool_decompressed(store: &ImageStore, input: impl Read) -> anyhow::Result<File> {
     spool(store, |output| Ok(io::copy(&mut decompress(input)?, output).map(drop)?))
 }
 
@@ -134,9 +131,9 @@ fn import_if_missing(
     store: &ImageStore,
     source: &dyn Source,
     manifest: &Manifest,
-    report: Reporter<'_>,
+    reporter: Reporter<'_>,
 ) -> anyhow::Result<()> {
-    if store.layers(&manifest.id)?.is_some() { Ok(()) } else { import(store, source, manifest, report) }
+    if store.layers(&manifest.id)?.is_some() { Ok(()) } else { import(store, source, manifest, reporter) }
 }
 
 /// The choice of one image in a layout or an archive.

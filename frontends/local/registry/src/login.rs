@@ -8,7 +8,7 @@ use nova_daemon::files::unless_missing;
 use serde_json::Value;
 use zeroize::Zeroizing;
 
-use super::transport::Authorization;
+use crate::transport::Authorization;
 
 /// The key under which `docker login` stores credentials for Docker Hub.
 const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
@@ -17,14 +17,13 @@ const IDENTITY_TOKEN_USER: &str = "00000000-0000-0000-0000-000000000000";
 
 /// The credentials for a registry.
 #[derive(Clone)]
-pub(crate) enum Login {
+pub enum Login {
     /// Those that the user has stored with `docker login`, if any.
     DockerConfig,
+    /// None.
     Anonymous,
-    Password {
-        user: String,
-        password: Zeroizing<String>,
-    },
+    /// A user name, with a password or an access token.
+    Password { user: String, password: Zeroizing<String> },
     /// An OAuth refresh token for the registry's token service.
     IdentityToken(Zeroizing<String>),
     /// A bearer token for the registry itself.
@@ -33,7 +32,7 @@ pub(crate) enum Login {
 
 impl Login {
     /// Replaces [`Self::DockerConfig`] with the user's credentials for `registry`.
-    pub(super) fn resolve(&self, registry: &str) -> anyhow::Result<Self> {
+    pub(crate) fn resolve(&self, registry: &str) -> anyhow::Result<Self> {
         match self {
             Self::DockerConfig => from_docker_config(if registry == "docker.io" { DOCKER_HUB_KEY } else { registry }),
             given => Ok(given.clone()),
@@ -41,11 +40,11 @@ impl Login {
     }
 
     /// Returns the login for a mirror, which must never receive the registry's.
-    pub(super) fn for_mirror(&self) -> Self {
+    pub(crate) fn for_mirror(&self) -> Self {
         if matches!(self, Self::DockerConfig) { Self::DockerConfig } else { Self::Anonymous }
     }
 
-    pub(super) fn to_authorization(&self) -> Authorization {
+    pub(crate) fn to_authorization(&self) -> Authorization {
         match self.clone() {
             Self::DockerConfig | Self::Anonymous => Authorization::Anonymous,
             Self::Password { user, password } => Authorization::Basic { user, password },

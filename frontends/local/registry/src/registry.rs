@@ -15,12 +15,12 @@ use serde::Deserialize;
 use url::form_urlencoded;
 use zeroize::Zeroizing;
 
-use super::error::{PullError, PullErrorKind, describe};
-use super::import::read_document;
-use super::login::Login;
-use super::progress::{PullEvent, Reporter};
-use super::retry::{Retries, TransientError};
-use super::transport::{Authorization, CertificateError, Request, Transport, is_loopback};
+use crate::error::{PullError, PullErrorKind, describe};
+use crate::import::read_document;
+use crate::login::Login;
+use crate::progress::{PullEvent, Reporter};
+use crate::retry::{Retries, TransientError};
+use crate::transport::{Authorization, CertificateError, Request, Transport, is_loopback};
 
 const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
@@ -30,14 +30,14 @@ const DOCKER_HUB_SERVER: &str = "registry-1.docker.io";
 const MAX_MESSAGE_BYTES: u64 = 1 << 20;
 
 /// The location of a repository.
-pub(super) struct Repository {
+pub(crate) struct Repository {
     /// `HOST[:PORT]`, as in an image's name.
-    pub(super) host: String,
-    pub(super) path: String,
+    pub(crate) host: String,
+    pub(crate) path: String,
 }
 
 /// A client for one repository.
-pub(super) struct Registry<'a> {
+pub(crate) struct Registry<'a> {
     transport: Transport,
     /// The URL of `/v2/`.
     base: Url,
@@ -45,7 +45,7 @@ pub(super) struct Registry<'a> {
     login: Login,
     /// The response to the latest challenge.
     authorization: Mutex<Authorization>,
-    report: Reporter<'a>,
+    reporter: Reporter<'a>,
 }
 
 /// The response of a token service, which sets at least one field.
@@ -56,43 +56,44 @@ struct TokenResponse {
 }
 
 /// A response body whose errors are transient, and omit the URL.
-pub(super) struct Download(Response);
+pub(crate) struct Download(Response);
 
 impl<'a> Registry<'a> {
-    pub(super) fn connect(repository: &'a Repository, login: &Login, report: Reporter<'a>) -> anyhow::Result<Self> {
+    pub(crate) fn connect(repository: &'a Repository, login: &Login, reporter: Reporter<'a>) -> anyhow::Result<Self> {
         let host = &repository.host;
         let server = if host == "docker.io" { DOCKER_HUB_SERVER } else { host };
         let secure = Url::parse(&format!("https://{server}/v2/")).context("invalid registry")?;
         let transport = Transport::new(&secure)?;
-        let (base, response) = Retries::new(report).run(|| probe(&transport, &secure, server))?;
+        let (base, response) = Retries::new(reporter).run(|| probe(&transport, &secure, server))?;
 
         let login = login.resolve(host).unwrap_or_else(|error| {
-            report(PullEvent::Warning(&format!("pulling from {host} without credentials: {}", describe(&error))));
+            reporter
+                .report(PullEvent::Warning(&format!("pulling from {host} without credentials: {}", describe(&error))));
             Login::Anonymous
         });
 
         let registry =
-            Self { transport, base, repository, login, authorization: Authorization::Anonymous.into(), report };
-        Retries::new(report).run(|| registry.authenticate(&response))?;
+            Self { transport, base, repository, login, authorization: Authorization::Anonymous.into(), reporter };
+        Retries::new(reporter).run(|| registry.authenticate(&response))?;
         Ok(registry)
     }
 
     /// Returns the manifest or index with this tag or digest.
-    pub(super) fn manifest(&self, version: &str) -> anyhow::Result<Vec<u8>> {
+    pub(crate) fn manifest(&self, version: &str) -> anyhow::Result<Vec<u8>> {
         self.document(&format!("manifests/{version}"), Request::GetAs(MANIFEST_TYPES))
     }
 
-    pub(super) fn config(&self, digest: &ImageDigest) -> anyhow::Result<Vec<u8>> {
+    pub(crate) fn config(&self, digest: &ImageDigest) -> anyhow::Result<Vec<u8>> {
         self.document(&format!("blobs/{digest}"), Request::Get)
     }
 
     /// Returns whether the registry confirms that this client may read the blob.
-    pub(super) fn has_blob(&self, digest: &ImageDigest) -> bool {
+    pub(crate) fn has_blob(&self, digest: &ImageDigest) -> bool {
         self.send(&format!("blobs/{digest}"), Request::Head).is_ok_and(|response| response.status() == StatusCode::OK)
     }
 
     /// Requests the rest of a blob, without retries. If the server cannot resume, the result is the whole blob.
-    pub(super) fn blob_from(&self, digest: &ImageDigest, offset: u64) -> anyhow::Result<Download> {
+    pub(crate) fn blob_from(&self, digest: &ImageDigest, offset: u64) -> anyhow::Result<Download> {
         let path = format!("blobs/{digest}");
         if offset > 0 {
             let rest = Download(self.send(&path, Request::GetFrom(offset))?);
@@ -106,7 +107,7 @@ impl<'a> Registry<'a> {
     }
 
     fn document(&self, path: &str, request: Request<'_>) -> anyhow::Result<Vec<u8>> {
-        Retries::new(self.report).run(|| read_document(self.accept(self.send(path, request)?)?))
+        Retries::new(self.reporter).run(|| read_document(self.accept(self.send(path, request)?)?))
     }
 
     /// Requests a path in the repository, and repeats the request once after a challenge.
@@ -216,7 +217,7 @@ impl<'a> Registry<'a> {
 
 impl Download {
     /// Returns whether this is a partial response that starts at `offset`.
-    pub(super) fn starts_at(&self, offset: u64) -> bool {
+    pub(crate) fn starts_at(&self, offset: u64) -> bool {
         self.0.status() == StatusCode::PARTIAL_CONTENT
             && header(&self.0, CONTENT_RANGE).starts_with(&format!("bytes {offset}-"))
     }

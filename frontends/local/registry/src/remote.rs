@@ -14,13 +14,12 @@ use nova_images::store::{ImageStore, Staging, normalize};
 use nova_proto::ids::ImageDigest;
 use oci_spec::distribution::Reference;
 
-use super::error::{PullError, PullErrorKind, describe, is_disk_full};
-use super::import::{BUFFER_BYTES, Blob, Document, Source, digest_of, import, sha256};
-use super::login::Login;
-use super::progress::{LayerProgress, PullEvent, Reporter};
-use super::registry::{Registry, Repository};
-use super::retry::{Retries, TransientError};
-use crate::output;
+use crate::error::{PullError, PullErrorKind, describe, is_disk_full, printable};
+use crate::import::{BUFFER_BYTES, Blob, Document, Source, digest_of, import, sha256};
+use crate::login::Login;
+use crate::progress::{LayerProgress, PullEvent, Reporter};
+use crate::registry::{Registry, Repository};
+use crate::retry::{Retries, TransientError};
 
 /// Lists mirrors as `[REGISTRY=]HOST[/PREFIX]`, separated by commas.
 const MIRRORS_VARIABLE: &str = "NOVA_REGISTRY_MIRRORS";
@@ -33,11 +32,11 @@ struct RemoteSource<'a> {
 }
 
 /// Parses the name of an image in a registry.
-pub(crate) fn parse_name(name: &str) -> Result<Reference, PullError> {
+pub fn parse_name(name: &str) -> Result<Reference, PullError> {
     match normalize(name).parse() {
         Ok(reference) if !name.starts_with("sha256:") => Ok(reference),
         _ => {
-            let name = output::truncate(&output::escape(name), output::MIN_WIDTH);
+            let name = printable(name, 80);
             let message =
                 format!("invalid image name \"{name}\": expected [REGISTRY/]NAME[:TAG][@DIGEST] in lower case");
             Err(PullError { kind: PullErrorKind::InvalidName, message })
@@ -46,20 +45,29 @@ pub(crate) fn parse_name(name: &str) -> Result<Reference, PullError> {
 }
 
 /// Resolves `name` in its registry, downloads the image if necessary, and returns its ID.
-pub(super) fn pull(store: &ImageStore, name: &str, login: &Login, report: Reporter<'_>) -> anyhow::Result<ImageDigest> {
+pub(crate) fn pull(
+    store: &ImageStore,
+    name: &str,
+    login: &Login,
+    reporter: Reporter<'_>,
+) -> anyhow::Result<ImageDigest> {
     let reference = parse_name(name)?;
     let repository = Repository { host: reference.registry().to_owned(), path: reference.repository().to_owned() };
 
     for mirror in mirrors(&std::env::var(MIRRORS_VARIABLE).unwrap_or_default(), &repository)? {
-        match pull_from(store, &mirror, &reference, &login.for_mirror(), report) {
+        match pull_from(store, &mirror, &reference, &login.for_mirror(), reporter) {
             Err(error) if !is_disk_full(&error) => {
-                report(PullEvent::Warning(&format!("skipping the mirror {}: {}", mirror.host, describe(&error))));
+                reporter.report(PullEvent::Warning(&format!(
+                    "skipping the mirror {}: {}",
+                    mirror.host,
+                    describe(&error)
+                )));
             }
             result => return result,
         }
     }
 
-    pull_from(store, &repository, &reference, login, report)
+    pull_from(store, &repository, &reference, login, reporter)
 }
 
 fn mirrors(setting: &str, repository: &Repository) -> anyhow::Result<Vec<Repository>> {
@@ -88,9 +96,9 @@ fn pull_from(
     repository: &Repository,
     reference: &Reference,
     login: &Login,
-    report: Reporter<'_>,
+    reporter: Reporter<'_>,
 ) -> anyhow::Result<ImageDigest> {
-    let registry = Registry::connect(repository, login, report)?;
+    let registry = Registry::connect(repository, login, reporter)?;
     let document = registry.manifest(reference.digest().or(reference.tag()).unwrap_or("latest"))?;
     if let Some(digest) = reference.digest() {
         ensure!(digest == sha256(&document).as_str(), "the manifest does not match the digest");
@@ -104,7 +112,7 @@ fn pull_from(
     let image_origin = origin(&format!("image {name}"));
     let is_proven = store.blobs()?.has_origin(&manifest.id, &image_origin);
     if !is_proven || store.layers(&manifest.id)?.is_none() {
-        import(store, &source, &manifest, report)?;
+        import(store, &source, &manifest, reporter)?;
         store.blobs()?.add_origin(&manifest.id, &image_origin)?;
     }
 
@@ -139,14 +147,14 @@ impl RemoteSource<'_> {
     fn download(&self, blob: &Blob, partial: &PartialBlob, progress: LayerProgress<'_>) -> anyhow::Result<()> {
         let inherited = length(&partial.file)?;
         let mut furthest = inherited;
-        let mut retries = Retries::new(progress.report);
+        let mut retries = Retries::new(progress.reporter);
 
         while let Err(error) = self.resume(blob, partial, progress) {
             // A large layer may need any number of connections.
             let reached = length(&partial.file)?;
             if reached >= furthest + BUFFER_BYTES as u64 {
                 furthest = reached;
-                retries = Retries::new(progress.report);
+                retries = Retries::new(progress.reporter);
             }
             retries.wait(error)?;
         }

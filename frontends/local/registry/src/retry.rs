@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 
-use super::error::describe;
-use super::progress::{PullEvent, Reporter};
+use crate::error::describe;
+use crate::progress::{PullEvent, Reporter};
 
 /// Bridges an outage of 15 to 30 seconds.
 const BACKOFF: ExponentialBuilder =
@@ -17,24 +17,24 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
 /// A failure that another attempt may not have.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
-pub(super) struct TransientError {
-    pub(super) message: String,
+pub(crate) struct TransientError {
+    pub(crate) message: String,
     /// The server's `Retry-After`, or zero.
-    pub(super) retry_after: Duration,
+    pub(crate) retry_after: Duration,
 }
 
 /// The remaining attempts of one request.
-pub(super) struct Retries<'a> {
+pub(crate) struct Retries<'a> {
     delays: ExponentialBackoff,
-    report: Reporter<'a>,
+    reporter: Reporter<'a>,
 }
 
 impl<'a> Retries<'a> {
-    pub(super) fn new(report: Reporter<'a>) -> Self {
-        Self { delays: BACKOFF.build(), report }
+    pub(crate) fn new(reporter: Reporter<'a>) -> Self {
+        Self { delays: BACKOFF.build(), reporter }
     }
 
-    pub(super) fn run<T>(mut self, attempt: impl Fn() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    pub(crate) fn run<T>(mut self, attempt: impl Fn() -> anyhow::Result<T>) -> anyhow::Result<T> {
         loop {
             match attempt() {
                 Ok(result) => return Ok(result),
@@ -44,21 +44,25 @@ impl<'a> Retries<'a> {
     }
 
     /// Sleeps until the next attempt, or returns `error` if there is none.
-    pub(super) fn wait(&mut self, error: anyhow::Error) -> anyhow::Result<()> {
+    pub(crate) fn wait(&mut self, error: anyhow::Error) -> anyhow::Result<()> {
         let Some(transient) = find_transient(&error) else { return Err(error) };
         let delay = match self.delays.next() {
             Some(delay) if transient.retry_after <= MAX_RETRY_AFTER => delay.max(transient.retry_after),
             _ => anyhow::bail!("{error:#}; try again later"),
         };
 
-        (self.report)(PullEvent::Warning(&format!("{}; retrying in {:.1}s", describe(&error), delay.as_secs_f32())));
+        self.reporter.report(PullEvent::Warning(&format!(
+            "{}; retrying in {:.1}s",
+            describe(&error),
+            delay.as_secs_f32()
+        )));
         std::thread::sleep(delay);
         Ok(())
     }
 }
 
 impl TransientError {
-    pub(super) fn new(message: impl Into<String>) -> Self {
+    pub(crate) fn new(message: impl Into<String>) -> Self {
         Self { message: message.into(), retry_after: Duration::ZERO }
     }
 }

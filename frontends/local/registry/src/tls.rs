@@ -19,7 +19,7 @@ struct RegistryVerifier {
 }
 
 /// Returns a configuration that trusts the system's roots, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`.
-pub(super) fn client_config() -> Result<ClientConfig, Error> {
+pub(crate) fn client_config() -> Result<ClientConfig, Error> {
     let verifier = RegistryVerifier::new(rustls_native_certs::load_native_certs().certs);
 
     let builder = ClientConfig::builder_with_provider(aws_lc_rs::default_provider().into());

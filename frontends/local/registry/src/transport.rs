@@ -22,8 +22,8 @@ use reqwest::header::{ACCEPT, CONTENT_TYPE, LOCATION, RANGE};
 use reqwest::{NoProxy, Proxy, Url, redirect};
 use zeroize::Zeroizing;
 
-use super::retry::TransientError;
-use super::tls;
+use crate::retry::TransientError;
+use crate::tls;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
@@ -33,7 +33,7 @@ const MAX_REDIRECTS: usize = 10;
 const TRUSTED_HOSTS_VARIABLE: &str = "NOVA_PULL_HOSTS";
 
 /// A client for one registry and the servers that it refers to.
-pub(super) struct Transport {
+pub(crate) struct Transport {
     client: Client,
     resolver: Arc<PinningResolver>,
     registry: Url,
@@ -44,7 +44,7 @@ pub(super) struct Transport {
 
 /// The kinds of requests in a pull.
 #[derive(Clone, Copy)]
-pub(super) enum Request<'a> {
+pub(crate) enum Request<'a> {
     Get,
     /// Accepts these media types.
     GetAs(&'a str),
@@ -57,7 +57,7 @@ pub(super) enum Request<'a> {
 
 /// The contents of an `Authorization` header.
 #[derive(Clone)]
-pub(super) enum Authorization {
+pub(crate) enum Authorization {
     Anonymous,
     Basic { user: String, password: Zeroizing<String> },
     Bearer(Zeroizing<String>),
@@ -80,10 +80,10 @@ struct PinningResolver(Mutex<HashMap<String, Vec<IpAddr>>>);
 /// A server speaks TLS, but its certificate is not trusted.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}; set SSL_CERT_FILE to its CA")]
-pub(super) struct CertificateError(String);
+pub(crate) struct CertificateError(String);
 
 impl Transport {
-    pub(super) fn new(registry: &Url) -> anyhow::Result<Self> {
+    pub(crate) fn new(registry: &Url) -> anyhow::Result<Self> {
         Self::with_resolver(registry, Arc::default())
     }
 
@@ -99,7 +99,7 @@ impl Transport {
     }
 
     /// Sends a request and follows redirects. Only the origin of `first` receives `authorization`.
-    pub(super) fn send(
+    pub(crate) fn send(
         &self,
         first: &Url,
         kind: Request<'_>,
@@ -185,7 +185,7 @@ impl Transport {
 }
 
 /// Returns whether the URL names this machine regardless of DNS.
-pub(super) fn is_loopback(url: &Url) -> bool {
+pub(crate) fn is_loopback(url: &Url) -> bool {
     let host = url.host_str().unwrap_or_default();
     host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }

@@ -2,9 +2,8 @@
 
 use std::path::Path;
 
+use nova_images::flatten::clean;
 use regex::RegexSet;
-
-use crate::flatten::clean;
 
 /// The paths to leave out of a build context.
 #[derive(Debug)]

@@ -5,9 +5,9 @@ use std::path::Path;
 use nova_agent::admin::client::send_request;
 use nova_agent::admin::{AdminRequest, NodeStatus};
 use nova_agent::guest::{Accel, KvmError};
+use nova_local_client::emulation;
 
 use super::{Check, Scope, problem};
-use crate::emulation;
 
 pub(super) fn check(home: &Path, is_agent_hung: bool) -> Vec<Check> {
     if is_agent_hung {

@@ -10,14 +10,14 @@ use nova_engine::path::pattern::PathPattern;
 use nova_local::rules::plan::with_ports;
 use nova_local::{grant, names, pod, rules};
 use nova_local_api::{Destination, Grant, GrantOption, HTTPS_PORT, Scheme, Workload};
+use nova_local_client::Preset;
+use nova_local_client::network::{self, KnownProxies};
 use nova_proto::container::HOST_ALIAS;
 
 use super::event::Event;
 use super::log::Log;
 use super::mcp;
-use crate::network::{self, KnownProxies};
 use crate::output::escape;
-use crate::rules::Preset;
 
 /// The range into which some VPN clients resolve every name.
 const FAKE_IP_RANGE: &str = "198.18.0.0/15";

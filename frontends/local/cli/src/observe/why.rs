@@ -5,6 +5,7 @@ use nova_engine::input::Input;
 use nova_local::home::Home;
 use nova_local::{names, records, rules};
 use nova_local_api::{FORWARD_IDENTITY_PREFIX, State, Workload};
+use nova_local_client::network::KnownProxies;
 use serde_json::json;
 
 use super::cluster::ClusterArgs;
@@ -12,8 +13,7 @@ use super::event::{Event, Outcome};
 use super::log::{self, Log};
 use super::proposal::{Proposal, Restriction, lacks_grant, propose};
 use super::{manifest, mcp};
-use crate::lifecycle;
-use crate::network::KnownProxies;
+use crate::node;
 use crate::output::{self, escape};
 
 /// Explanations by reason, or by reason and either detail or direction: `CODE SENTENCES`, where `{field}` is a field
@@ -333,7 +333,7 @@ fn callee_failure(
     };
     let Some(callee @ Workload { name, .. }) = callee else { return Ok(None) };
 
-    if !matches!(lifecycle::status(home, callee)?.state, State::Running { .. }) {
+    if !matches!(node::local(home).status(callee)?.state, State::Running { .. }) {
         let cause = format!("{name} is not running");
         return Ok(Some(CalleeFailure { reason: "endpoint_not_ready".to_owned(), cause }));
     }

@@ -12,9 +12,9 @@ use nova_local::{records, trash};
 use nova_local_api::{EndRecordings, Workload};
 use nova_profile::{Change, ChangeKind, Profile, compare};
 use nova_proto::ids::ImageDigest;
+use nova_registry::PullPolicy;
 use serde::Serialize;
 
-use crate::image::{self, PullPolicy};
 use crate::{node, output};
 
 #[derive(clap::Subcommand)]
@@ -270,7 +270,7 @@ fn select<'a>(
     let image = match store::images(home, recordings)?.into_iter().find(has_id) {
         Some(image) => image,
         None => {
-            let found = image::ensure(home, &SharedPaths::load(home)?, target, PullPolicy::Never).ok();
+            let found = node::local(home).puller().ensure(&SharedPaths::load(home)?, target, PullPolicy::Never).ok();
             found.with_context(|| format!("no workload or image {target}: see `nova profile ls`"))?.id
         }
     };

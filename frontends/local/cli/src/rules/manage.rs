@@ -5,9 +5,9 @@ use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
 use nova_local::{grant, names, records, rules};
 use nova_local_api::{AddGrants, Destination, Grant, Notes, RevokeGrants, Scheme, Workload};
+use nova_local_client::{Preset, network, parse_allow, secret};
 
-use super::{Preset, parse_allow};
-use crate::{network, node, output, secret};
+use crate::{node, output};
 
 #[derive(clap::Args)]
 pub(crate) struct GrantsArgs {
@@ -106,7 +106,7 @@ pub(crate) fn allow(home: &Home, name: &str, texts: &[String], presets: &[String
     }
 
     add(home, &workload, &grants)?;
-    network::warn_about_grants(home, &workload, &grants)?;
+    network::warn_about_grants(&node::local(home), &workload, &grants)?;
     output::print(&format!("Granted to {}:\n{}", workload.name, lines("  ", &grants)))
 }
 

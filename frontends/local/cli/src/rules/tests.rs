@@ -6,7 +6,10 @@ use nova_engine::input::Input;
 use nova_engine::path::CanonicalPath;
 use nova_engine::reference;
 use nova_engine::transport::TunnelRules;
-use nova_local_api::{ExposedPort, PublishedPort};
+use nova_local::grant;
+use nova_local::rules::check;
+use nova_local::shares::SharedPaths;
+use nova_local_api::{ExposedPort, Grant, PublishedPort};
 use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
 use nova_policy::spec::{AppCredentials, RuleSpec};
 
@@ -24,7 +27,7 @@ fn configure(flags: &[&str]) -> anyhow::Result<Workload> {
     let value = tempfile::NamedTempFile::new()?;
     std::fs::write(&value, "s3cr3t-value\n")?;
 
-    let mut args = RuleArgs::default();
+    let mut args = AccessRequest::default();
     for flag in flags {
         match flag.strip_prefix('+') {
             Some(preset) => args.preset.push(preset.to_owned()),
@@ -35,7 +38,7 @@ fn configure(flags: &[&str]) -> anyhow::Result<Workload> {
 
     let published = vec![PublishedPort { listen: "[::]:8080".parse()?, target: 80 }];
     let mut app = Workload { name: "app".into(), pod_uid: "p1".into(), published, ..Workload::default() };
-    let values = args.configure(&mut app, &SharedPaths::default())?;
+    let values = args.configure(&mut app, &SharedPaths::default(), &|_| {})?;
     assert!(values.iter().all(|(_, value)| **value == b"s3cr3t-value"));
     Ok(app)
 }
@@ -184,7 +187,7 @@ fn every_combination_compiles() {
 #[test]
 fn presets_compile_together() {
     let mut flags = vec!["KEY@pypi.org,github.com".to_owned(), "deb.debian.org".to_owned(), "*".to_owned()];
-    for (name, _) in preset::BUILT_IN {
+    for name in Preset::built_in_names() {
         flags.push(format!("+{name}"));
         flags.extend(Preset::built_in(name).unwrap().secrets.iter().map(|secret| format!("KEY_{secret}")));
     }
@@ -304,7 +307,7 @@ fn effective_limits_cause_no_warning() {
     assert_eq!(warnings(&["https://a.test/mcp tools=read"], &["POST https://a.test/mcp tools=write"]).concat(), "");
     assert_eq!(warnings(&["a.test"], &["a.test addresses=10.1.0.0/16"]).concat(), "");
 
-    for (name, _) in preset::BUILT_IN {
+    for name in Preset::built_in_names() {
         let grants = Preset::built_in(name).unwrap().grants;
         let app = Workload { name: "app".into(), grants, ..Workload::default() };
         assert_eq!(rules::limits::warnings(&app, None, &[&app]).concat(), "");
@@ -348,13 +351,16 @@ fn rejects_unusable_secrets() {
         assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
     }
 
-    assert!(
-        format!("{:#}", secret::read("--secret", "NOVA_UNSET@a.test", "p1", &SharedPaths::default()).unwrap_err())
-            .contains("export NOVA_UNSET,")
-    );
+    for (flag, expected) in [
+        ("NOVA_UNSET@a.test", "export NOVA_UNSET,"),
+        ("KEY@a.test,file=/dev/null", "invalid --secret KEY"),
+        ("KEY@a.test,file=/dev/zero", "invalid --secret KEY"),
+    ] {
+        let request = AccessRequest { secret: vec![flag.to_owned()], ..AccessRequest::default() };
+        let result = request.configure(&mut Workload::default(), &SharedPaths::default(), &|_| {});
 
-    for flag in ["KEY@a.test,file=/dev/null", "KEY@a.test,file=/dev/zero"] {
-        assert!(secret::read("--secret", flag, "p1", &SharedPaths::default()).is_err(), "{flag}");
+        let error = anyhow::Error::from(result.unwrap_err());
+        assert!(format!("{error:#}").contains(expected), "{error:#}");
     }
 }
 

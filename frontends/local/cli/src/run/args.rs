@@ -9,13 +9,14 @@ use nova_local::compat::{
     parse_published, parse_tmpfs, parse_volume,
 };
 use nova_local_api::{ExposedPort, PublishedPort, Workload};
-use nova_model::spec::{GuestSpec, HealthcheckSpec, MountSpec, SpecError};
+use nova_local_client::values::{parse_isolation, parse_millis};
+use nova_model::spec::{GuestSpec, HealthcheckSpec, MountSpec};
 use nova_proto::container::ContainerOptions;
 use nova_proto::spec::Runtime;
+use nova_registry::{PullPolicy, parse_platform};
 
 use super::networks::{ContainerName, NetworkArgs, parse_name};
 use super::settings::SettingArgs;
-use crate::image::{PullPolicy, parse_platform};
 use crate::repo::RepoArg;
 use crate::rules::{self, RuleArgs};
 use crate::{node, output, terminal};
@@ -27,31 +28,6 @@ const EXAMPLES: &str = "Examples:
   nova run -d --name web -p 8080:80 --allow api.example.com nginx
 
 For more on --allow, --preset and --secret, run `nova help run`.";
-
-/// Fields of a pod spec, each with the flag and the Compose key that set it.
-const FIELD_NAMES: &[(&[&str], &str, &str)] = &[
-    (&["guest", "command"], "the command", "command"),
-    (&["guest", "entrypoint"], "--entrypoint", "entrypoint"),
-    (&["guest", "env"], "--env", "environment"),
-    (&["guest", "files"], "files", "secrets or configs"),
-    (&["guest", "extra_hosts"], "--add-host", "extra_hosts"),
-    (&["guest", "healthcheck", "test"], "--health-cmd", "healthcheck.test"),
-    (&["guest", "healthcheck"], "--health-*", "healthcheck"),
-    (&["guest", "hostnames"], "--hostname", "hostname"),
-    (&["guest", "memory_mib"], "--memory", "mem_limit"),
-    (&["guest", "millicpus"], "--cpus", "cpus"),
-    (&["guest", "mounts"], "--volume or --tmpfs", "volumes or tmpfs"),
-    (&["guest", "nested"], "--nested", "nested"),
-    (&["guest", "pids_limit"], "--pids-limit", "pids_limit"),
-    (&["guest", "restart"], "--restart", "restart"),
-    (&["guest", "stop_signal"], "--stop-signal", "stop_signal"),
-    (&["guest", "stop_timeout_s"], "--stop-timeout", "stop_grace_period"),
-    (&["guest", "sysctls"], "--sysctl", "sysctls"),
-    (&["guest", "timeout_s"], "--timeout", "timeout"),
-    (&["guest", "user"], "--user", "user"),
-    (&["guest", "workdir"], "--workdir", "working_dir"),
-    (&["ports"], "--expose", "expose"),
-];
 
 /// The value of `--publish` or `--expose`.
 #[derive(Clone)]
@@ -87,7 +63,7 @@ pub(crate) struct RunArgs {
     #[arg(short, long)]
     pub(super) tty: bool,
     /// When to pull the image
-    #[arg(long, value_enum, default_value_t, value_name = "WHEN")]
+    #[arg(long, value_parser = pull_policy_parser(), default_value = "missing", value_name = "WHEN")]
     pub(super) pull: PullPolicy,
     /// Only this host's platform is accepted
     #[arg(long = "platform", value_name = "PLATFORM", value_parser = parse_platform)]
@@ -314,22 +290,6 @@ fn parse_expose_flag(text: &str) -> Result<PortRange<ExposedPort>, SettingError>
     if is_udp(text) { Ok(PortRange::Udp(text.to_owned())) } else { parse_exposed(text).map(PortRange::Tcp) }
 }
 
-/// Describes the validation errors of `workload` in terms of its flags or Compose keys.
-pub(super) fn explain(error: &SpecError, workload: &Workload) -> String {
-    let mut lines = Vec::new();
-    for field in error.fields() {
-        let Some((_, flag, key)) = FIELD_NAMES.iter().find(|(path, ..)| field.is_within(path)) else {
-            lines.push(field.to_string());
-            continue;
-        };
-
-        let name = if workload.project.is_some() { key } else { flag };
-        lines.push(format!("{name}: {}; {}", field.cause, field.remedy));
-    }
-
-    lines.join("\n  ")
-}
-
 /// Parses `KEY[=VALUE]`. As under Docker, an absent value is empty.
 pub(crate) fn parse_label(text: &str) -> Result<(String, String), &'static str> {
     match text.split_once('=').unwrap_or((text, "")) {
@@ -338,28 +298,22 @@ pub(crate) fn parse_label(text: &str) -> Result<(String, String), &'static str> 
     }
 }
 
-/// Parses a duration such as `1m30s`, and returns it in milliseconds.
-pub(crate) fn parse_millis(text: &str) -> Result<u64, humantime::DurationError> {
-    let duration = humantime::parse_duration(text)?;
-    Ok(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
-}
-
 /// Parses a duration or a number of seconds, and returns it in seconds, rounded up.
 pub(crate) fn parse_timeout(text: &str) -> Result<u64, humantime::DurationError> {
     text.parse().or_else(|_| Ok(parse_millis(text)?.div_ceil(1000)))
 }
 
+fn pull_policy_parser() -> impl TypedValueParser<Value = PullPolicy> {
+    PossibleValuesParser::new(["missing", "always", "never"]).map(|text| match text.as_str() {
+        "always" => PullPolicy::Always,
+        "never" => PullPolicy::Never,
+        _ => PullPolicy::Missing,
+    })
+}
+
 /// Lists the values for the help and for completions.
 pub(crate) fn isolation_parser() -> impl TypedValueParser<Value = Runtime> {
     PossibleValuesParser::new(["microvm", "container"]).try_map(|text| parse_isolation(&text))
-}
-
-pub(crate) fn parse_isolation(text: &str) -> Result<Runtime, &'static str> {
-    match text {
-        "microvm" => Ok(Runtime::Microvm),
-        "container" => Ok(Runtime::Container),
-        _ => Err("expected one of microvm, container"),
-    }
 }
 
 #[cfg(test)]

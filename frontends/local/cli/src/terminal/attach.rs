@@ -7,10 +7,11 @@ use anyhow::{Context, bail, ensure};
 use nova_local::home::Home;
 use nova_local::{hints, records};
 use nova_local_api::{State, WaitCondition, Workload};
+use nova_local_client::check_boot;
 
 use super::modes;
 use super::session::{Ending, Session, Target};
-use crate::{lifecycle, observe, output, repo};
+use crate::{lifecycle, node, observe, output, repo};
 
 /// Exit code of a process that was killed by `SIGHUP`. A script must not take a detach for the task's success.
 const EXIT_DETACHED: u8 = 129;
@@ -41,7 +42,7 @@ impl StartArgs {
 
 pub(crate) fn attach(home: &Home, args: &AttachArgs) -> anyhow::Result<ExitCode> {
     let workload = records::find(home, &args.name)?;
-    ensure!(lifecycle::is_active(home, &workload)?, hints::not_running(&workload));
+    ensure!(node::local(home).is_active(&workload)?, hints::not_running(&workload));
     check_input(&workload)?;
 
     let ending = join(home, &workload, true);
@@ -61,7 +62,7 @@ pub(crate) fn start(home: &Home, args: &StartArgs) -> anyhow::Result<ExitCode> {
         check_input(&workload)?;
     }
 
-    let status = lifecycle::prepare_start(home, &workload)?;
+    let status = node::local(home).prepare_start(&workload)?;
     let ending = if status.state.is_active() {
         join(home, &workload, args.interactive)
     } else {
@@ -108,17 +109,17 @@ fn boot(home: &Home, workload: &Workload, previous: u64, is_interactive: bool) -
 
 /// Stops a boot that has lost its client. It would otherwise run the command unseen, once its wait times out.
 fn cancel_boot(home: &Home, workload: &Workload) {
-    let is_booting = lifecycle::status(home, workload).is_ok_and(|status| status.state == State::Starting);
-    if is_booting && let Err(error) = lifecycle::stop_one(home, workload) {
+    let is_booting = node::local(home).status(workload).is_ok_and(|status| status.state == State::Starting);
+    if is_booting && let Err(error) = node::local(home).stop(workload) {
         output::note(&format!("nova: {error:#}"));
     }
 }
 
 fn join(home: &Home, workload: &Workload, is_interactive: bool) -> anyhow::Result<Ending> {
     // An earlier session would take the place of the client that the boot waits for.
-    let status = lifecycle::wait_until(home, workload, WaitCondition::Started)?;
+    let status = node::local(home).wait_until(workload, WaitCondition::Started)?;
     if status.state == State::Starting {
-        lifecycle::check_boot(workload, &status)?;
+        check_boot(workload, &status)?;
     }
 
     let session = Session::with_main_process(home, workload, Target::Running, is_interactive);
@@ -144,8 +145,8 @@ fn follow(session: &Session<'_>, generation: u64) -> anyhow::Result<Ending> {
 
     // The exit must be visible to the next command. A workload with a restart policy may never finish.
     let status = match workload.guest.restart {
-        Some(_) => lifecycle::wait_until(home, workload, WaitCondition::Started)?,
-        None => lifecycle::wait_for_exit(home, workload, generation)?,
+        Some(_) => node::local(home).wait_until(workload, WaitCondition::Started)?,
+        None => node::local(home).wait_for_exit(workload, generation)?,
     };
 
     if let Err(error) = observe::print_summary(home, workload) {
@@ -155,7 +156,7 @@ fn follow(session: &Session<'_>, generation: u64) -> anyhow::Result<Ending> {
         output::note(&format!("nova: {}", output::timed_out(workload)));
     }
     if workload.auto_remove {
-        lifecycle::finish_auto_removal(home, workload)?;
+        node::local(home).finish_auto_removal(workload)?;
     }
 
     match (ending, status.state) {

@@ -10,7 +10,7 @@ use nova_proto::container::{MAX_PAYLOAD_LEN, Process};
 
 use super::session::{Ending, Session, Target};
 use super::stdio::{check_terminal, host_term};
-use crate::lifecycle::is_active;
+use crate::node;
 use crate::observe::DenialNotices;
 
 #[derive(clap::Args)]
@@ -64,7 +64,7 @@ pub(crate) fn exec(home: &Home, args: &ExecArgs) -> anyhow::Result<ExitCode> {
     // The message also holds the window size.
     ensure!(process.len() + 4 <= MAX_PAYLOAD_LEN, "the command and its variables exceed 256 KiB: use standard input");
 
-    ensure!(is_active(home, workload)?, hints::not_running(workload));
+    ensure!(node::local(home).is_active(workload)?, hints::not_running(workload));
     check_terminal(args.interactive, args.tty)?;
 
     let session = Session { home, workload, target: Target::Exec(process), tty: args.tty, stdin: args.interactive };

@@ -12,7 +12,7 @@ use nova_local::home::Home;
 use nova_local::records;
 
 use super::stdio::write_output;
-use crate::lifecycle;
+use crate::node;
 
 /// Delay between reads of a log that has no new output.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -43,7 +43,7 @@ fn parse_tail(text: &str) -> Result<usize, &'static str> {
 
 pub(crate) fn logs(home: &Home, args: &LogsArgs) -> anyhow::Result<()> {
     let workload = records::find(home, &args.name)?;
-    match print_log(&home.container_dir(&workload.pod_uid), args, || lifecycle::is_active(home, &workload)) {
+    match print_log(&home.container_dir(&workload.pod_uid), args, || node::local(home).is_active(&workload)) {
         Err(error) if error.downcast_ref().is_some_and(|error: &io::Error| error.kind() == ErrorKind::BrokenPipe) => {
             Ok(())
         }

@@ -14,7 +14,7 @@ const OVERRIDE_NAMES: [&str; 4] =
     ["compose.override.yaml", "compose.override.yml", "docker-compose.override.yaml", "docker-compose.override.yml"];
 
 /// Returns the `named` files, or else those in `COMPOSE_FILE`, or else the nearest default ones.
-pub(super) fn find(home: &Home, named: &[PathBuf], env_files: &[PathBuf]) -> anyhow::Result<ProjectFiles> {
+pub(crate) fn find(home: &Home, named: &[PathBuf], env_files: &[PathBuf]) -> anyhow::Result<ProjectFiles> {
     let mut files = ProjectFiles { compose: named.to_vec(), env: env_files.to_vec(), is_discovered: false };
     if !named.is_empty() {
         return Ok(files);

@@ -5,12 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use anyhow::bail;
+use nova_daemon::terminal::escape;
 use serde_json::Value;
 
-use super::access::{Access, AccessSet, ServiceAccess};
 use super::sources::Sources;
 use super::variables::Variables;
-use crate::output;
+use crate::access::{Access, AccessSet, ServiceAccess};
 
 /// Remedies for unsupported keys. Others get a general one.
 const REMEDIES: [(&[&str], &str); 4] = [
@@ -36,12 +36,12 @@ const HARMLESS_KEYS: [(&str, &str); 11] = [
 
 /// The merged Compose files of a project, with their variables.
 #[derive(Default)]
-pub(super) struct Document {
-    pub(super) root: Value,
-    pub(super) variables: Variables,
-    pub(super) sources: Sources,
+pub(crate) struct Document {
+    pub(crate) root: Value,
+    pub(crate) variables: Variables,
+    pub(crate) sources: Sources,
     /// The host variables and files that were used to evaluate it.
-    pub(super) inputs: RefCell<AccessSet>,
+    pub(crate) inputs: RefCell<AccessSet>,
     /// The key of the service that is being evaluated.
     service: RefCell<Option<String>>,
     problems: RefCell<BTreeSet<Finding>>,
@@ -59,21 +59,21 @@ struct Finding {
 
 impl Document {
     /// Creates a document without contents.
-    pub(super) fn new(variables: Variables, sources: Sources) -> Self {
+    pub(crate) fn new(variables: Variables, sources: Sources) -> Self {
         Self { variables, sources, ..Self::default() }
     }
 
-    pub(super) fn root(&self) -> Node<'_> {
+    pub(crate) fn root(&self) -> Node<'_> {
         self.node(&self.root, "")
     }
 
     /// Returns a node for a value that need not be part of the root yet.
-    pub(super) fn node<'a>(&'a self, value: &'a Value, path: &str) -> Node<'a> {
+    pub(crate) fn node<'a>(&'a self, value: &'a Value, path: &str) -> Node<'a> {
         Node { value, path: path.to_owned(), document: self }
     }
 
     /// Attributes the inputs and findings until the next call to `service`, or to all services.
-    pub(super) fn enter(&self, service: Option<&str>) {
+    pub(crate) fn enter(&self, service: Option<&str>) {
         let names = self.variables.used.take().into_iter();
         let variables = names.filter(|name| self.variables.is_from_host(name)).map(Access::Variable);
         let files = self.sources.used.take().into_iter().map(Access::Read);
@@ -85,12 +85,12 @@ impl Document {
     }
 
     /// Records an input of the current service.
-    pub(super) fn request(&self, access: Access) {
+    pub(crate) fn request(&self, access: Access) {
         self.inputs.borrow_mut().insert(ServiceAccess { service: self.service.borrow().clone(), access });
     }
 
     /// Forgets the findings for all services but these.
-    pub(super) fn retain_findings(&self, services: &[&str]) {
+    pub(crate) fn retain_findings(&self, services: &[&str]) {
         for findings in [&self.problems, &self.warnings] {
             findings
                 .borrow_mut()
@@ -99,7 +99,7 @@ impl Document {
     }
 
     /// Fails with all problems that have been reported.
-    pub(super) fn check(&self) -> anyhow::Result<()> {
+    pub(crate) fn check(&self) -> anyhow::Result<()> {
         let mut problems: Vec<_> = self.problems.borrow().iter().map(|it| format_finding(&it.path, &it.text)).collect();
         problems.dedup();
 
@@ -111,7 +111,7 @@ impl Document {
     }
 
     /// Returns the warnings. One that applies to several services is listed once.
-    pub(super) fn warnings(&self) -> Vec<String> {
+    pub(crate) fn warnings(&self) -> Vec<String> {
         let mut lines = BTreeMap::new();
         for Finding { path, text, service } in self.warnings.borrow().iter() {
             let prefix = format!("services.{}.", service.as_deref().unwrap_or_default());
@@ -125,29 +125,29 @@ impl Document {
 }
 
 /// Returns whether `key` is an extension for another tool, or only holds anchors.
-pub(super) fn is_foreign_extension(key: &str) -> bool {
+pub(crate) fn is_foreign_extension(key: &str) -> bool {
     key.starts_with("x-") && key != "x-nova"
 }
 
 fn format_finding(path: &str, text: &str) -> String {
     let text = text.replace(|c: char| c.is_control() && c != '\n', "?");
-    format!("{}: {text}", output::escape(path))
+    format!("{}: {text}", escape(path))
 }
 
 /// A value in a [`Document`]. Its accessors report a wrong type and return an empty result.
 #[derive(Clone)]
-pub(super) struct Node<'a> {
-    pub(super) value: &'a Value,
+pub(crate) struct Node<'a> {
+    pub(crate) value: &'a Value,
     path: String,
-    pub(super) document: &'a Document,
+    pub(crate) document: &'a Document,
 }
 
 impl<'a> Node<'a> {
-    pub(super) fn report(&self, problem: impl Display) {
+    pub(crate) fn report(&self, problem: impl Display) {
         self.document.problems.borrow_mut().insert(self.finding(problem));
     }
 
-    pub(super) fn warn(&self, warning: impl Display) {
+    pub(crate) fn warn(&self, warning: impl Display) {
         self.document.warnings.borrow_mut().insert(self.finding(warning));
     }
 
@@ -157,7 +157,7 @@ impl<'a> Node<'a> {
     }
 
     /// Reports the error of `result`.
-    pub(super) fn check<T>(&self, result: Result<T, impl Display>) -> Option<T> {
+    pub(crate) fn check<T>(&self, result: Result<T, impl Display>) -> Option<T> {
         match result {
             Ok(value) => Some(value),
             Err(error) => {
@@ -168,7 +168,7 @@ impl<'a> Node<'a> {
     }
 
     /// Reports that this value's key is not supported.
-    pub(super) fn reject(&self, key: &str) {
+    pub(crate) fn reject(&self, key: &str) {
         if let Some((_, instead)) = HARMLESS_KEYS.iter().find(|(harmless, _)| *harmless == key) {
             return self.warn(format!("no effect; {instead}"));
         }
@@ -181,13 +181,13 @@ impl<'a> Node<'a> {
     }
 
     /// Returns the value of `key`, which is null if it is absent.
-    pub(super) fn get(&self, key: &str) -> Self {
+    pub(crate) fn get(&self, key: &str) -> Self {
         let path = if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) };
         Self { value: &self.value[key], path, document: self.document }
     }
 
     /// Returns the entries of a mapping with arbitrary keys.
-    pub(super) fn entries(&self) -> Vec<(&'a str, Self)> {
+    pub(crate) fn entries(&self) -> Vec<(&'a str, Self)> {
         if !self.value.is_object() && !self.value.is_null() {
             self.report("expected a mapping");
         }
@@ -196,13 +196,13 @@ impl<'a> Node<'a> {
     }
 
     /// Returns the entries of a mapping with defined keys, without null values and the extensions of other tools.
-    pub(super) fn fields(&self) -> Vec<(&'a str, Self)> {
+    pub(crate) fn fields(&self) -> Vec<(&'a str, Self)> {
         let is_inert = |key: &str, node: &Self| node.value.is_null() || is_foreign_extension(key);
         self.entries().into_iter().filter(|(key, node)| !is_inert(key, node)).collect()
     }
 
     /// Returns the values of `keys`, and rejects all other keys.
-    pub(super) fn only<const N: usize>(&self, keys: [&str; N]) -> [Self; N] {
+    pub(crate) fn only<const N: usize>(&self, keys: [&str; N]) -> [Self; N] {
         for (key, node) in self.fields() {
             if !keys.contains(&key) {
                 node.reject(key);
@@ -213,7 +213,7 @@ impl<'a> Node<'a> {
     }
 
     /// Returns the items of a list. Any other value is a list of one, except null.
-    pub(super) fn items(&self) -> Vec<Self> {
+    pub(crate) fn items(&self) -> Vec<Self> {
         let item = |(index, value)| Self { value, path: format!("{}[{index}]", self.path), document: self.document };
         match self.value {
             Value::Array(items) => items.iter().enumerate().map(item).collect(),
@@ -223,7 +223,7 @@ impl<'a> Node<'a> {
     }
 
     /// Returns a scalar as text, or `None` for null.
-    pub(super) fn text(&self) -> Option<String> {
+    pub(crate) fn text(&self) -> Option<String> {
         match self.value {
             Value::Null => None,
             Value::String(text) => Some(text.clone()),
@@ -233,37 +233,37 @@ impl<'a> Node<'a> {
     }
 
     /// Like [`Self::text`], and also `None` for the empty text that an unset variable leaves.
-    pub(super) fn non_empty(&self) -> Option<String> {
+    pub(crate) fn non_empty(&self) -> Option<String> {
         self.text().filter(|text| !text.is_empty())
     }
 
     /// Returns the items of a list of scalars.
-    pub(super) fn texts(&self) -> Vec<String> {
+    pub(crate) fn texts(&self) -> Vec<String> {
         self.items().iter().filter_map(Node::text).collect()
     }
 
     /// Returns the entries of a mapping of scalars, except for null values.
-    pub(super) fn mapping(&self) -> BTreeMap<String, String> {
+    pub(crate) fn mapping(&self) -> BTreeMap<String, String> {
         self.entries().into_iter().filter_map(|(key, value)| Some((key.to_owned(), value.text()?))).collect()
     }
 
     /// Converts a non-empty scalar with `parse`, and reports its error.
-    pub(super) fn parse<T, E: Display>(&self, parse: impl FnOnce(&str) -> Result<T, E>) -> Option<T> {
+    pub(crate) fn parse<T, E: Display>(&self, parse: impl FnOnce(&str) -> Result<T, E>) -> Option<T> {
         let text = self.non_empty()?;
         self.check(parse(&text))
     }
 
     /// Like [`Self::parse`], for each item of a list.
-    pub(super) fn parse_items<T, E: Display>(&self, parse: impl Fn(&str) -> Result<T, E>) -> Vec<T> {
+    pub(crate) fn parse_items<T, E: Display>(&self, parse: impl Fn(&str) -> Result<T, E>) -> Vec<T> {
         self.items().iter().filter_map(|item| item.parse(&parse)).collect()
     }
 
-    pub(super) fn required_text(&self) -> Option<String> {
+    pub(crate) fn required_text(&self) -> Option<String> {
         if self.value.is_null() || *self.value == "" { self.check(Err("missing; add it")) } else { self.text() }
     }
 
     /// Returns permission bits, from a number or from octal digits in a string.
-    pub(super) fn file_mode(&self) -> Option<u32> {
+    pub(crate) fn file_mode(&self) -> Option<u32> {
         let radix = if self.value.is_number() { 10 } else { 8 };
         self.parse(|text| {
             u32::from_str_radix(text.trim_start_matches("0o"), radix).or(Err("expected a mode such as 0440"))
@@ -271,7 +271,7 @@ impl<'a> Node<'a> {
     }
 
     /// Returns whether the value is anything but empty, zero or false.
-    pub(super) fn is_set(&self) -> bool {
+    pub(crate) fn is_set(&self) -> bool {
         match self.value {
             Value::Array(items) => !items.is_empty(),
             Value::Object(entries) => !entries.is_empty(),
@@ -280,16 +280,16 @@ impl<'a> Node<'a> {
     }
 
     /// Returns whether this volume or network has `external: true`, or the older `external: {name: NAME}`.
-    pub(super) fn is_external(&self) -> bool {
+    pub(crate) fn is_external(&self) -> bool {
         let external = self.get("external");
         external.value.is_object() || external.is_true()
     }
 
-    pub(super) fn is_true(&self) -> bool {
+    pub(crate) fn is_true(&self) -> bool {
         self.boolean() == Some(true)
     }
 
-    pub(super) fn boolean(&self) -> Option<bool> {
+    pub(crate) fn boolean(&self) -> Option<bool> {
         match self.non_empty()?.to_ascii_lowercase().as_str() {
             "true" | "yes" | "on" => Some(true),
             "false" | "no" | "off" => Some(false),

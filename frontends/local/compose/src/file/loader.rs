@@ -8,10 +8,10 @@ use anyhow::{Context, ensure};
 use nova_daemon::files::parent_dir;
 use serde_json::{Map, Value};
 
-use super::access::Access;
 use super::document::{Document, Node, is_foreign_extension};
 use super::merge;
 use super::yaml::Yaml;
+use crate::access::Access;
 
 /// Maximum length of a chain of `extends` and `include`, which also ends a cycle.
 const MAX_DEPTH: usize = 16;
@@ -39,7 +39,7 @@ struct Origin<'a> {
 }
 
 /// Merges `files` in order. Problems are reported to the document.
-pub(super) fn load(document: &Document, files: Vec<Yaml>, dir: &Path) -> Value {
+pub(crate) fn load(document: &Document, files: Vec<Yaml>, dir: &Path) -> Value {
     let mut loader = Loader { document, files: BTreeMap::new(), includes: 0, size: 0 };
     let files: Vec<_> = files.into_iter().map(Rc::new).collect();
     let root = loader.project(&files, Origin { dir, defaults: &BTreeMap::new(), depth: 0 });

@@ -12,7 +12,7 @@ const MAPPINGS: [&str; 8] =
 const LISTS: [&str; 6] = ["/env_file", "/label_file", "/tmpfs", "/x-nova/allow", "/x-nova/presets", "/x-nova/secrets"];
 
 /// Converts the keys of a service that have several forms to the one that can be merged.
-pub(super) fn normalize(service: &mut Value) {
+pub(crate) fn normalize(service: &mut Value) {
     if let Some(build) = service.get_mut("build").filter(|build| build.is_string()) {
         *build = json!({"context": build.take()});
     }
@@ -39,7 +39,7 @@ pub(super) fn normalize(service: &mut Value) {
 }
 
 /// Merges mappings, appends lists, and replaces other values. Readers keep the last mount for each target.
-pub(super) fn merge(base: &mut Value, other: Value) {
+pub(crate) fn merge(base: &mut Value, other: Value) {
     match (base, other) {
         (Value::Object(base), Value::Object(other)) => {
             for (key, value) in other {
@@ -62,7 +62,7 @@ pub(super) fn merge(base: &mut Value, other: Value) {
 }
 
 /// Removes the value at `path`.
-pub(super) fn clear(value: &mut Value, path: &[String]) {
+pub(crate) fn clear(value: &mut Value, path: &[String]) {
     match path {
         [] => *value = Value::Null,
         [key] => _ = value.as_object_mut().and_then(|entries| entries.remove(key)),
@@ -75,7 +75,7 @@ pub(super) fn clear(value: &mut Value, path: &[String]) {
 }
 
 /// Makes the host paths of an included project absolute.
-pub(super) fn rebase_project(project: &mut Value, dir: &Path) {
+pub(crate) fn rebase_project(project: &mut Value, dir: &Path) {
     for service in children(project, "services") {
         rebase_service(service, dir);
     }
@@ -91,7 +91,7 @@ pub(super) fn rebase_project(project: &mut Value, dir: &Path) {
 }
 
 /// Makes the host paths of a [normalized](normalize) service absolute.
-pub(super) fn rebase_service(service: &mut Value, dir: &Path) {
+pub(crate) fn rebase_service(service: &mut Value, dir: &Path) {
     if let Some(Value::Object(build)) = service.get_mut("build") {
         rebase(Some(build.entry("context").or_insert_with(|| ".".into())), dir);
     }
@@ -112,7 +112,7 @@ pub(super) fn rebase_service(service: &mut Value, dir: &Path) {
 }
 
 /// Returns whether a build context or an included file is a URL.
-pub(super) fn is_remote(location: &str) -> bool {
+pub(crate) fn is_remote(location: &str) -> bool {
     location.contains("://") || location.starts_with("git@")
 }
 

@@ -21,31 +21,31 @@ const STDIN: &str = "-";
 
 /// The files from which the evaluation of a project starts.
 #[derive(Clone, Default)]
-pub(super) struct ProjectFiles {
+pub(crate) struct ProjectFiles {
     /// The Compose files, in the order in which they are merged.
-    pub(super) compose: Vec<PathBuf>,
+    pub(crate) compose: Vec<PathBuf>,
     /// The user's replacements for `.env`.
-    pub(super) env: Vec<PathBuf>,
+    pub(crate) env: Vec<PathBuf>,
     /// Whether nova found the Compose files, rather than the user naming them.
-    pub(super) is_discovered: bool,
+    pub(crate) is_discovered: bool,
 }
 
 /// A reader that remembers the files of a project.
 #[derive(Default)]
-pub(super) struct Sources {
+pub(crate) struct Sources {
     /// The first Compose file, in its real directory.
-    pub(super) file: PathBuf,
+    pub(crate) file: PathBuf,
     /// Each in its real directory.
     files: ProjectFiles,
     shared: SharedPaths,
     /// The paths that were passed to [`Self::resolve`].
     requested: RefCell<BTreeSet<PathBuf>>,
     /// The real paths of the files that [`Self::read`] has returned.
-    pub(super) used: RefCell<BTreeSet<PathBuf>>,
+    pub(crate) used: RefCell<BTreeSet<PathBuf>>,
 }
 
 impl Sources {
-    pub(super) fn new(home: &Home, files: &ProjectFiles) -> anyhow::Result<Self> {
+    pub(crate) fn new(home: &Home, files: &ProjectFiles) -> anyhow::Result<Self> {
         let shared = SharedPaths::load(home)?;
         let mut files = files.clone();
         for file in files.compose.iter_mut().chain(&mut files.env) {
@@ -58,17 +58,17 @@ impl Sources {
     }
 
     /// Enters the directory of the first Compose file, which the paths in all of them are relative to.
-    pub(super) fn enter(home: &Home, files: &ProjectFiles) -> anyhow::Result<Self> {
+    pub(crate) fn enter(home: &Home, files: &ProjectFiles) -> anyhow::Result<Self> {
         let sources = Self::new(home, files)?;
         std::env::set_current_dir(sources.dir())?;
         Ok(Self { shared: SharedPaths::load(home)?, ..sources })
     }
 
-    pub(super) fn dir(&self) -> &Path {
+    pub(crate) fn dir(&self) -> &Path {
         parent_dir(&self.file)
     }
 
-    pub(super) fn read_compose_files(&self) -> anyhow::Result<Vec<Yaml>> {
+    pub(crate) fn read_compose_files(&self) -> anyhow::Result<Vec<Yaml>> {
         let mut parsed = vec![self.read_compose_file(&self.file)?];
         for file in self.files.compose.iter().skip(1) {
             parsed.push(self.read_compose_file(file).with_context(|| format!("failed to read {}", file.display()))?);
@@ -88,7 +88,7 @@ impl Sources {
     }
 
     /// Returns the environment of `nova`, with defaults from the user's environment files or from `.env`.
-    pub(super) fn read_variables(&self) -> anyhow::Result<Variables> {
+    pub(crate) fn read_variables(&self) -> anyhow::Result<Variables> {
         let environment =
             std::env::vars_os().map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
         let mut variables = Variables::from_host(environment.flatten());
@@ -114,7 +114,7 @@ impl Sources {
     }
 
     /// Reads an environment file that the project names.
-    pub(super) fn read(&self, path: &Path) -> io::Result<String> {
+    pub(crate) fn read(&self, path: &Path) -> io::Result<String> {
         let real = self.resolve(path)?;
         let text = self.read_resolved(&real)?;
 
@@ -123,7 +123,7 @@ impl Sources {
     }
 
     /// Returns the real path for one that the project names, which may start with `~`.
-    pub(super) fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+    pub(crate) fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
         let path = match (path.strip_prefix("~"), std::env::var_os("HOME")) {
             (Ok(rest), Some(home)) => Path::new(&home).join(rest),
             _ => path.to_owned(),
@@ -135,12 +135,12 @@ impl Sources {
     }
 
     /// Reads a result of [`Self::resolve`]. The caller must ask for the user's approval.
-    pub(super) fn read_resolved(&self, real: &Path) -> io::Result<String> {
+    pub(crate) fn read_resolved(&self, real: &Path) -> io::Result<String> {
         read_text(self.shared.open_resolved(real)?)
     }
 
     /// Checks the paths of [`Self::resolve`] again, once `shared` includes the project's mounts.
-    pub(super) fn recheck(&self, shared: &SharedPaths) -> io::Result<()> {
+    pub(crate) fn recheck(&self, shared: &SharedPaths) -> io::Result<()> {
         for path in self.requested.borrow().iter() {
             shared.resolve(path)?;
         }

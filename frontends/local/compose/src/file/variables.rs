@@ -16,51 +16,51 @@ const MAX_NESTING: usize = 32;
 
 /// The variables of a project.
 #[derive(Default)]
-pub(super) struct Variables {
+pub(crate) struct Variables {
     /// The environment of `nova`, which takes precedence.
     host: BTreeMap<String, String>,
     values: BTreeMap<String, String>,
     /// The length of all expansions so far, in bytes.
     expanded_len: Cell<usize>,
     /// Variables that were used without being set.
-    pub(super) missing: RefCell<BTreeSet<String>>,
+    pub(crate) missing: RefCell<BTreeSet<String>>,
     /// Variables that were looked up.
-    pub(super) used: RefCell<BTreeSet<String>>,
+    pub(crate) used: RefCell<BTreeSet<String>>,
 }
 
 impl Variables {
-    pub(super) fn from_host(environment: impl IntoIterator<Item = (String, String)>) -> Self {
+    pub(crate) fn from_host(environment: impl IntoIterator<Item = (String, String)>) -> Self {
         Self { host: environment.into_iter().collect(), ..Self::default() }
     }
 
-    pub(super) fn is_from_host(&self, name: &str) -> bool {
+    pub(crate) fn is_from_host(&self, name: &str) -> bool {
         self.host.contains_key(name)
     }
 
     /// Adds the variables that are not set yet.
-    pub(super) fn add_defaults(&mut self, values: impl IntoIterator<Item = (String, String)>) {
+    pub(crate) fn add_defaults(&mut self, values: impl IntoIterator<Item = (String, String)>) {
         for (name, value) in values {
             self.values.entry(name).or_insert(value);
         }
     }
 
-    pub(super) fn get(&self, name: &str) -> Option<&String> {
+    pub(crate) fn get(&self, name: &str) -> Option<&String> {
         self.used.borrow_mut().insert(name.to_owned());
         self.host.get(name).or(self.values.get(name))
     }
 
     /// Returns a variable that configures Compose, unless it is empty. No service receives it, so it needs no approval.
-    pub(super) fn setting(&self, name: &str) -> Option<&str> {
+    pub(crate) fn setting(&self, name: &str) -> Option<&str> {
         self.host.get(name).or(self.values.get(name)).map(String::as_str).filter(|value| !value.is_empty())
     }
 
     /// Expands `$$`, `$NAME` and `${NAME}` with an optional `-`, `?` or `+` operator.
-    pub(super) fn interpolate(&self, text: &str) -> anyhow::Result<String> {
+    pub(crate) fn interpolate(&self, text: &str) -> anyhow::Result<String> {
         self.expand(text, &BTreeMap::new())
     }
 
     /// Parses an environment file. Its values may refer to the project's variables and to those in `parsed`.
-    pub(super) fn parse_env_file_into(&self, text: &str, parsed: &mut BTreeMap<String, String>) -> anyhow::Result<()> {
+    pub(crate) fn parse_env_file_into(&self, text: &str, parsed: &mut BTreeMap<String, String>) -> anyhow::Result<()> {
         let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
 
         let mut rest = text.trim_start();
@@ -108,7 +108,7 @@ impl Variables {
     }
 
     /// Like [`Self::interpolate`], with `fallback` for the variables that the project lacks.
-    pub(super) fn expand(&self, mut text: &str, fallback: &BTreeMap<String, String>) -> anyhow::Result<String> {
+    pub(crate) fn expand(&self, mut text: &str, fallback: &BTreeMap<String, String>) -> anyhow::Result<String> {
         let mut expanded = String::new();
         while let Some((before, after)) = text.split_once('$') {
             expanded += before;

@@ -8,21 +8,21 @@ use serde_json::{Map, Value};
 use serde_saphyr::{NonFiniteFloatPolicy, Tagged};
 
 /// The keys that lead to a value.
-pub(super) type KeyPath = Vec<String>;
+pub(crate) type KeyPath = Vec<String>;
 
 /// A YAML file, or a part of one.
 #[derive(Default)]
-pub(super) struct Yaml {
+pub(crate) struct Yaml {
     /// The contents, without the values that have `!reset`.
-    pub(super) value: Value,
+    pub(crate) value: Value,
     /// The keys that have either tag, and so inherit nothing.
-    pub(super) cleared: Vec<KeyPath>,
+    pub(crate) cleared: Vec<KeyPath>,
 }
 
 struct YamlVisitor;
 
 impl Yaml {
-    pub(super) fn parse(text: &str) -> anyhow::Result<Self> {
+    pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
         // As in Compose, `no` is a string and `0755` is octal. A snippet could show a password. The budget's absolute
         // limits still bound the expansion of aliases.
         let options = serde_saphyr::options! {

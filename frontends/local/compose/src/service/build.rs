@@ -6,26 +6,26 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use nova_build::{Build, BuildContext, BuildSpec, Dockerfile, builder_workload};
 use nova_local::rules::slug;
 use nova_local::shares::SharedPaths;
+use nova_local_client::{AccessRequest, Draft, LocalNode};
 use sha2::{Digest, Sha256};
 
-use super::document::Node;
-use super::{merge, settings};
-use crate::build::{Build, BuildContext, BuildSpec, Dockerfile, builder_workload};
-use crate::rules::RuleArgs;
-use crate::run::Draft;
+use super::settings;
+use crate::file::document::Node;
+use crate::file::merge;
 
 /// A `build` section.
 #[derive(Clone, Default)]
-pub(super) struct BuildSettings {
+pub(crate) struct BuildSettings {
     /// The key of the service that has the section.
-    pub(super) service: String,
+    pub(crate) service: String,
     inputs: BuildInputs,
     /// The access of the RUN steps.
-    pub(super) rules: RuleArgs,
+    pub(crate) rules: AccessRequest,
     /// Whether base images are pulled even if they are in the store.
-    pub(super) pulls: bool,
+    pub(crate) pulls: bool,
     no_cache: bool,
     is_offline: bool,
 }
@@ -42,17 +42,17 @@ struct BuildInputs {
 }
 
 /// A build whose Dockerfile has been read.
-pub(super) struct PlannedBuild {
-    pub(super) build: Build,
-    pub(super) builder: Draft,
+pub(crate) struct PlannedBuild {
+    pub(crate) build: Build,
+    pub(crate) builder: Draft,
     /// The real path of the context.
-    pub(super) context: PathBuf,
+    pub(crate) context: PathBuf,
     /// The real path of the Dockerfile, if the section names one.
-    pub(super) dockerfile: Option<PathBuf>,
+    pub(crate) dockerfile: Option<PathBuf>,
 }
 
 impl BuildSettings {
-    pub(super) fn parse(service: &str, node: &Node<'_>) -> Self {
+    pub(crate) fn parse(service: &str, node: &Node<'_>) -> Self {
         let mut build = Self { service: service.to_owned(), ..Self::default() };
         build.inputs.context = node.get("context").non_empty().unwrap_or_else(|| ".".to_owned());
 
@@ -81,20 +81,26 @@ impl BuildSettings {
     }
 
     /// Returns whether there is a Dockerfile. Many projects publish their Compose file without their sources.
-    pub(super) fn has_sources(&self) -> bool {
+    pub(crate) fn has_sources(&self) -> bool {
         let BuildInputs { context, dockerfile, inline, .. } = &self.inputs;
         let names = dockerfile.as_deref().map_or(vec!["Dockerfile", "Containerfile"], |name| vec![name]);
         inline.is_some() || context.starts_with('~') || names.iter().any(|name| Path::new(context).join(name).exists())
     }
 
     /// Returns the name of the image in the store. Services with the same inputs have one image.
-    pub(super) fn tag(&self, project: &str, scope: &str) -> anyhow::Result<String> {
+    pub(crate) fn tag(&self, project: &str, scope: &str) -> anyhow::Result<String> {
         let hash = Sha256::digest(serde_json::to_vec(&(scope, &self.inputs))?);
         Ok(format!("localhost/compose/{}:{}", slug(project), hex::encode(&hash[..10])))
     }
 
     /// Reads the Dockerfile, and drafts the builder with the section's access and that of the user's `flags`.
-    pub(super) fn plan(&self, scope: String, flags: &RuleArgs, shared: &SharedPaths) -> anyhow::Result<PlannedBuild> {
+    pub(crate) fn plan(
+        &self,
+        node: &LocalNode,
+        scope: String,
+        flags: &AccessRequest,
+        shared: &SharedPaths,
+    ) -> anyhow::Result<PlannedBuild> {
         let BuildInputs { context, dockerfile, inline, args, target, labels } = self.inputs.clone();
         anyhow::ensure!(!merge::is_remote(&context), "a remote context is not supported; clone it, and name the copy");
 
@@ -115,10 +121,10 @@ impl BuildSettings {
             cache_scope: scope,
         };
         let build = Build::prepare(spec, shared)?;
-        Ok(PlannedBuild { build, builder: self.builder(flags, shared)?, context, dockerfile: path })
+        Ok(PlannedBuild { build, builder: self.builder(node, flags, shared)?, context, dockerfile: path })
     }
 
-    fn builder(&self, flags: &RuleArgs, shared: &SharedPaths) -> anyhow::Result<Draft> {
+    fn builder(&self, node: &LocalNode, flags: &AccessRequest, shared: &SharedPaths) -> anyhow::Result<Draft> {
         let mut rules = self.rules.clone();
         if !self.is_offline {
             rules.allow.extend_from_slice(&flags.allow);
@@ -128,7 +134,7 @@ impl BuildSettings {
 
         let mut workload = builder_workload();
         workload.is_offline = self.is_offline;
-        Draft::from_workload(workload, &rules, shared.clone())
+        Draft::new(node, workload, &rules, shared.clone())
     }
 }
 

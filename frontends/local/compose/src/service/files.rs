@@ -9,8 +9,8 @@ use anyhow::{Context, bail};
 use nova_model::spec::{GuestSpec, MountSpec};
 use nova_proto::container::InlineFile;
 
-use super::access::Access;
-use super::document::Node;
+use crate::access::Access;
+use crate::file::document::Node;
 
 /// Larger files are shared instead, since a copy is part of the guest's configuration.
 const MAX_COPY_BYTES: u64 = 32 << 10;
@@ -28,7 +28,7 @@ enum Contents {
 }
 
 /// Adds the files of the service.
-pub(super) fn configure(service: &Node<'_>, guest: &mut GuestSpec) {
+pub(crate) fn configure(service: &Node<'_>, guest: &mut GuestSpec) {
     // Of several with one target, the last applies.
     let mut references = BTreeMap::new();
     for (section, dir) in [("configs", "/"), ("secrets", "/run/secrets")] {

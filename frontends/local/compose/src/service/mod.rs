@@ -1,5 +1,12 @@
 //! Translates a service to a workload.
 
+pub(crate) mod build;
+mod files;
+pub(crate) mod mounts;
+pub(crate) mod naming;
+mod networks;
+pub(crate) mod settings;
+
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -7,61 +14,60 @@ use std::net::{Ipv4Addr, SocketAddr};
 use anyhow::Context;
 use nova_local::compat::{self, Ignored};
 use nova_local_api::{ExposedPort, PublishedPort, Workload};
+use nova_local_client::values::{parse_isolation, parse_millis};
+use nova_local_client::{AccessRequest, Preset, parse_grant};
 use nova_model::spec::{HealthcheckSpec, MountSpec};
+use nova_registry::PullPolicy;
 
-use super::build::BuildSettings;
-use super::document::Node;
-use super::mounts::{self, VolumeSource, Volumes};
-use super::naming::Naming;
-use super::{files, networks, settings};
-use crate::image::{self, PullPolicy};
-use crate::rules::{self, RuleArgs};
-use crate::run::args;
+use self::build::BuildSettings;
+use self::mounts::{VolumeSource, Volumes};
+use self::naming::Naming;
+use crate::file::document::Node;
 
 /// A service of a Compose file.
 #[derive(Default)]
-pub(super) struct Service {
+pub(crate) struct Service {
     /// Its key in `services`.
-    pub(super) key: String,
-    pub(super) naming: Naming,
+    pub(crate) key: String,
+    pub(crate) naming: Naming,
     /// May be empty if it has a `build`.
-    pub(super) image: String,
-    pub(super) pull: PullPolicy,
-    pub(super) build: Option<BuildSettings>,
+    pub(crate) image: String,
+    pub(crate) pull: PullPolicy,
+    pub(crate) build: Option<BuildSettings>,
     /// Whether it has `pull_policy: build`.
-    pub(super) always_builds: bool,
-    pub(super) profiles: Vec<String>,
+    pub(crate) always_builds: bool,
+    pub(crate) profiles: Vec<String>,
     /// Whether it has 0 replicas.
-    pub(super) is_scaled_down: bool,
-    pub(super) depends_on: BTreeMap<String, Dependency>,
+    pub(crate) is_scaled_down: bool,
+    pub(crate) depends_on: BTreeMap<String, Dependency>,
     /// Length of its longest chain of dependencies.
-    pub(super) depth: usize,
-    pub(super) healthcheck: HealthcheckSpec,
+    pub(crate) depth: usize,
+    pub(crate) healthcheck: HealthcheckSpec,
     /// `volumes`.
-    pub(super) mounts: Vec<MountSpec>,
-    pub(super) volumes_from: Vec<VolumeSource>,
+    pub(crate) mounts: Vec<MountSpec>,
+    pub(crate) volumes_from: Vec<VolumeSource>,
     /// Whether the `volumes_from` of another service names it.
-    pub(super) lends_volumes: bool,
-    pub(super) rules: RuleArgs,
+    pub(crate) lends_volumes: bool,
+    pub(crate) rules: AccessRequest,
     /// Whether its `x-nova.allow` is an empty list.
-    pub(super) allows_nothing: bool,
+    pub(crate) allows_nothing: bool,
     /// The values of the remaining keys.
-    pub(super) settings: Workload,
+    pub(crate) settings: Workload,
 }
 
 /// An entry of `depends_on`.
 #[derive(Clone, Copy)]
-pub(super) struct Dependency {
-    pub(super) condition: Condition,
+pub(crate) struct Dependency {
+    pub(crate) condition: Condition,
     /// Whether the dependent cannot start without it.
-    pub(super) is_required: bool,
+    pub(crate) is_required: bool,
     /// Whether the dependent restarts after it has been recreated.
-    pub(super) restarts: bool,
+    pub(crate) restarts: bool,
 }
 
 /// A state of a service that can be waited for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Condition {
+pub(crate) enum Condition {
     Started,
     Healthy,
     Completed,
@@ -69,7 +75,7 @@ pub(super) enum Condition {
 
 impl Service {
     /// Parses a service. Problems are reported to the document, and their values are left out.
-    pub(super) fn parse(key: &str, node: &Node<'_>, project: &str, volumes: &Volumes) -> Self {
+    pub(crate) fn parse(key: &str, node: &Node<'_>, project: &str, volumes: &Volumes) -> Self {
         let mut service = Self { key: key.to_owned(), ..Self::default() };
         service.naming = Naming::parse(key, node);
         service.mounts = mounts::parse(&node.get("volumes"), volumes);
@@ -107,33 +113,33 @@ impl Service {
     }
 
     /// Returns the state of the service `key` that this one waits for.
-    pub(super) fn condition(&self, key: &str) -> Option<Condition> {
+    pub(crate) fn condition(&self, key: &str) -> Option<Condition> {
         self.depends_on.get(key).map(|dependency| dependency.condition)
     }
 
     /// Returns whether its `volumes_from` names the service `key`.
-    pub(super) fn borrows_from(&self, key: &str) -> bool {
+    pub(crate) fn borrows_from(&self, key: &str) -> bool {
         self.volumes_from.iter().any(|source| source.service == key)
     }
 
     /// Returns the names on the node of its named volumes.
-    pub(super) fn volume_names(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn volume_names(&self) -> impl Iterator<Item = &str> {
         self.mounts.iter().filter_map(|mount| mount.volume.as_deref()).filter(|name| !name.is_empty())
     }
 
     /// Returns the keys of the services that its settings come from: its own, and that of the one that builds its image.
-    pub(super) fn origins(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn origins(&self) -> impl Iterator<Item = &str> {
         self.build.iter().map(|build| build.service.as_str()).chain([self.key.as_str()])
     }
 
     /// Returns the normalized name that its image would have under Docker.
-    pub(super) fn docker_image_name(&self, project: &str) -> Option<String> {
+    pub(crate) fn docker_image_name(&self, project: &str) -> Option<String> {
         let default = format!("{project}-{}", self.key);
-        image::parse_tag(if self.image.is_empty() { &default } else { &self.image }).ok()
+        nova_registry::parse_tag(if self.image.is_empty() { &default } else { &self.image }).ok()
     }
 
     /// Returns the workload that the service describes, without its names and rules.
-    pub(super) fn workload(&self) -> Workload {
+    pub(crate) fn workload(&self) -> Workload {
         let mut workload = self.settings.clone();
         workload.image_name.clone_from(&self.image);
         workload.guest.mounts.splice(..0, self.mounts.clone());
@@ -158,7 +164,7 @@ impl Service {
             "restart" => guest.restart = node.non_empty().filter(|_| node.is_set()),
             "stop_signal" => guest.stop_signal = node.non_empty(),
             "stop_grace_period" => {
-                guest.options.stop_timeout_s = node.parse(args::parse_millis).map(|millis| millis.div_ceil(1000))
+                guest.options.stop_timeout_s = node.parse(parse_millis).map(|millis| millis.div_ceil(1000))
             }
             "tmpfs" => guest.mounts = node.parse_items(compat::parse_tmpfs),
             "init" => guest.options.init = node.is_true(),
@@ -207,7 +213,7 @@ impl Service {
     }
 
     fn extension(&mut self, node: &Node<'_>) {
-        self.rules = rule_args(node);
+        self.rules = access_request(node);
         self.allows_nothing = node.get("allow").value.is_array() && self.rules.allow.is_empty();
 
         for (key, field) in &node.fields() {
@@ -216,10 +222,10 @@ impl Service {
                 "build" => {
                     field.only(["allow", "presets", "secrets"]);
                     if let Some(build) = &mut self.build {
-                        build.rules = rule_args(field);
+                        build.rules = access_request(field);
                     }
                 }
-                "isolation" => self.settings.guest.runtime = field.parse(args::parse_isolation),
+                "isolation" => self.settings.guest.runtime = field.parse(parse_isolation),
                 "dedicated" => self.settings.is_dedicated = field.is_true(),
                 "max_connections" => self.settings.max_connections = field.parse(nova_model::parse_max_connections),
                 _ => field
@@ -352,24 +358,24 @@ fn healthcheck(node: &Node<'_>) -> HealthcheckSpec {
 
     HealthcheckSpec {
         test: words,
-        interval_ms: interval.parse(args::parse_millis),
-        timeout_ms: timeout.parse(args::parse_millis),
-        start_period_ms: start_period.parse(args::parse_millis),
+        interval_ms: interval.parse(parse_millis),
+        timeout_ms: timeout.parse(parse_millis),
+        start_period_ms: start_period.parse(parse_millis),
         retries: retries.parse(str::parse),
     }
 }
 
-fn rule_args(node: &Node<'_>) -> RuleArgs {
-    RuleArgs {
+fn access_request(node: &Node<'_>) -> AccessRequest {
+    AccessRequest {
         allow: node.get("allow").parse_items(check_grant),
         preset: node.get("presets").parse_items(preset_names).concat(),
         secret: node.get("secrets").texts(),
-        ..RuleArgs::default()
+        ..AccessRequest::default()
     }
 }
 
 fn check_grant(text: &str) -> anyhow::Result<String> {
-    rules::parse_grant(text)?;
+    parse_grant(text)?;
     Ok(text.to_owned())
 }
 
@@ -377,7 +383,7 @@ fn check_grant(text: &str) -> anyhow::Result<String> {
 fn preset_names(text: &str) -> anyhow::Result<Vec<String>> {
     let names: Vec<_> = text.split(',').map(str::to_owned).collect();
     for name in &names {
-        rules::Preset::built_in(name)?;
+        Preset::built_in(name)?;
     }
     Ok(names)
 }

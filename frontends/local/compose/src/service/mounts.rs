@@ -7,32 +7,32 @@ use nova_local::compat::{self, INERT_MOUNT_OPTIONS};
 use nova_local::volume::VolumeOwners;
 use nova_model::spec::MountSpec;
 
-use super::document::Node;
 use super::naming;
+use crate::file::document::Node;
 
 const OTHER_STORAGE: &str = "only local storage is supported; mount it on the host, and share its path";
 
 /// A named volume of a project.
-pub(super) struct Volume {
+pub(crate) struct Volume {
     /// Its name on the node.
-    pub(super) name: String,
+    pub(crate) name: String,
     /// Whether it must exist already, and is never deleted.
-    pub(super) is_external: bool,
+    pub(crate) is_external: bool,
 }
 
 /// The top-level `volumes`, by key.
-pub(super) type Volumes = BTreeMap<String, Volume>;
+pub(crate) type Volumes = BTreeMap<String, Volume>;
 
 /// An entry of `volumes_from`.
 #[derive(Clone, serde::Serialize)]
-pub(super) struct VolumeSource {
+pub(crate) struct VolumeSource {
     /// The key of a service.
-    pub(super) service: String,
-    pub(super) read_only: bool,
+    pub(crate) service: String,
+    pub(crate) read_only: bool,
 }
 
 impl VolumeSource {
-    pub(super) fn parse(text: &str) -> Result<Self, &'static str> {
+    pub(crate) fn parse(text: &str) -> Result<Self, &'static str> {
         let (service, read_only) = match text.strip_prefix("service:").unwrap_or(text).split(':').collect::<Vec<_>>()[..]
         {
             [service] | [service, "rw"] => (service, false),
@@ -43,12 +43,12 @@ impl VolumeSource {
     }
 
     /// Returns the copy of one of the source's mounts.
-    pub(super) fn copy(&self, mount: &MountSpec) -> MountSpec {
+    pub(crate) fn copy(&self, mount: &MountSpec) -> MountSpec {
         MountSpec { read_only: self.read_only || mount.read_only, ..mount.clone() }
     }
 }
 
-pub(super) fn volumes(section: &Node<'_>, project: &str, owners: &VolumeOwners) -> Volumes {
+pub(crate) fn volumes(section: &Node<'_>, project: &str, owners: &VolumeOwners) -> Volumes {
     let mut volumes = Volumes::new();
     for (key, node) in section.entries() {
         let [name, external, ..] = node.only(["name", "external", "driver", "driver_opts"]);
@@ -74,11 +74,11 @@ pub(super) fn volumes(section: &Node<'_>, project: &str, owners: &VolumeOwners) 
 
 /// Returns whether a build or `nova serve` would later take a volume of this name for its own.
 fn is_reserved(name: &str) -> bool {
-    name.starts_with("serve.") || (name.starts_with(crate::build::CACHE_VOLUME_PREFIX) && !name.contains('_'))
+    name.starts_with("serve.") || (name.starts_with(nova_build::CACHE_VOLUME_PREFIX) && !name.contains('_'))
 }
 
 /// Reads the `volumes` of a service. Of several with one target, the last applies.
-pub(super) fn parse(list: &Node<'_>, volumes: &Volumes) -> Vec<MountSpec> {
+pub(crate) fn parse(list: &Node<'_>, volumes: &Volumes) -> Vec<MountSpec> {
     let mut mounts = Vec::new();
     for mount in list.items().iter().filter_map(|node| parse_mount(node, volumes)) {
         mounts.retain(|earlier| !has_same_target(earlier, &mount));
@@ -87,7 +87,7 @@ pub(super) fn parse(list: &Node<'_>, volumes: &Volumes) -> Vec<MountSpec> {
     mounts
 }
 
-pub(super) fn has_same_target(left: &MountSpec, right: &MountSpec) -> bool {
+pub(crate) fn has_same_target(left: &MountSpec, right: &MountSpec) -> bool {
     Path::new(&left.target) == Path::new(&right.target)
 }
 

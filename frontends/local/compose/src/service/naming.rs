@@ -9,22 +9,22 @@ use nova_local::volume::VolumeOwners;
 use nova_local_api::{ServiceNames, Workload};
 use sha2::{Digest, Sha256};
 
-use super::document::Node;
+use crate::file::document::Node;
 
 /// Leaves room for a [`suffix`] within the 63 characters of a workload's name.
 const MAX_STEM_LEN: usize = 50;
 
 /// The names that a Compose file gives to one service.
 #[derive(Default)]
-pub(super) struct Naming {
-    pub(super) names: ServiceNames,
+pub(crate) struct Naming {
+    pub(crate) names: ServiceNames,
     /// The keys of the services in `links`.
-    pub(super) linked: Vec<String>,
+    pub(crate) linked: Vec<String>,
     hostname: Option<String>,
 }
 
 impl Naming {
-    pub(super) fn parse(key: &str, node: &Node<'_>) -> Self {
+    pub(crate) fn parse(key: &str, node: &Node<'_>) -> Self {
         let mut naming = Self::default();
         naming.names.name = service_name(key);
         naming.names.container_name = naming.alias(&node.get("container_name"));
@@ -52,7 +52,7 @@ impl Naming {
     }
 
     /// Returns the names by which the service reaches itself. The first is its host name.
-    pub(super) fn hostnames(&self) -> Vec<String> {
+    pub(crate) fn hostnames(&self) -> Vec<String> {
         let ServiceNames { name, container_name, aliases, links } = &self.names;
         // A name that has gone to another service must not lead here.
         let hostname = self.hostname.as_ref().or(container_name.as_ref().filter(|it| aliases.contains(*it)));
@@ -63,7 +63,7 @@ impl Naming {
     }
 
     /// Removes the aliases that `owners` gives to other services, and adds the rest to it.
-    pub(super) fn claim_aliases(&mut self, key: &str, node: &Node<'_>, owners: &mut BTreeMap<String, String>) {
+    pub(crate) fn claim_aliases(&mut self, key: &str, node: &Node<'_>, owners: &mut BTreeMap<String, String>) {
         for alias in self.names.aliases.clone() {
             let owner = owners.entry(alias.clone()).or_insert_with(|| key.to_owned());
             if owner != key {
@@ -74,7 +74,7 @@ impl Naming {
     }
 
     /// Returns the name of the service's workload: its `container_name` or `PROJECT-SERVICE`, unless that is taken.
-    pub(super) fn workload_name(&self, project: &str, all: &[Workload]) -> anyhow::Result<String> {
+    pub(crate) fn workload_name(&self, project: &str, all: &[Workload]) -> anyhow::Result<String> {
         let service = &self.names.name;
         let mut stem = slug(&format!("{project}-{service}"));
         if names::parse(&stem).is_err() {
@@ -117,7 +117,7 @@ impl Naming {
 }
 
 /// Returns the name of a volume without a `name`: `PROJECT_KEY`, unless that was taken when the volume was created.
-pub(super) fn volume_name(project: &str, key: &str, node: &Node<'_>, owners: &VolumeOwners) -> String {
+pub(crate) fn volume_name(project: &str, key: &str, node: &Node<'_>, owners: &VolumeOwners) -> String {
     let plain = format!("{project}_{key}");
     let unique = format!("{plain}-{}", suffix(project, key));
     if owners.project(&unique) == Some(project) {
@@ -132,7 +132,7 @@ pub(super) fn volume_name(project: &str, key: &str, node: &Node<'_>, owners: &Vo
 }
 
 /// Returns the single label that stands for the service `key`.
-pub(super) fn service_name(key: &str) -> String {
+pub(crate) fn service_name(key: &str) -> String {
     parse_alias(&key.replace('.', "-")).unwrap_or_else(|_| slug(&format!("service-{key}")))
 }
 

@@ -4,12 +4,12 @@ use nova_local::compat::Refusal;
 use nova_local::names;
 use nova_local_api::{NetworkMembership, Workload};
 
-use super::document::Node;
+use crate::file::document::Node;
 
 const DEFAULT: &str = "default";
 
 /// Applies the `networks` and `network_mode` of a service, whose `ports` have been read.
-pub(super) fn configure(service: &Node<'_>, project: &str, workload: &mut Workload) {
+pub(crate) fn configure(service: &Node<'_>, project: &str, workload: &mut Workload) {
     let mode = service.get("network_mode");
     let networks = service.get("networks");
     let entries = networks.entries();

@@ -4,15 +4,15 @@
 
 use nova_local::compat::{self, Ignored, Refusal};
 use nova_model::spec::GuestSpec;
+use nova_registry::parse_platform;
 
-use super::document::Node;
-use crate::image::parse_platform;
+use crate::file::document::Node;
 
 /// The kernel's default for `cpu_period`, in microseconds.
 const DEFAULT_CPU_PERIOD: f64 = 100_000.0;
 
 /// Applies one key of `service`, or reports it.
-pub(super) fn apply(key: &str, service: &Node<'_>, guest: &mut GuestSpec) {
+pub(crate) fn apply(key: &str, service: &Node<'_>, guest: &mut GuestSpec) {
     let node = &service.get(key);
     let options = &mut guest.options;
     match key {
@@ -38,7 +38,7 @@ pub(super) fn apply(key: &str, service: &Node<'_>, guest: &mut GuestSpec) {
 }
 
 /// Applies `deploy`, except for `replicas`.
-pub(super) fn deploy(node: &Node<'_>, guest: &mut GuestSpec) {
+pub(crate) fn deploy(node: &Node<'_>, guest: &mut GuestSpec) {
     for (key, field) in node.fields().iter().filter(|(_, field)| field.is_set()) {
         match *key {
             "replicas" | "mode" => {}
@@ -53,7 +53,7 @@ pub(super) fn deploy(node: &Node<'_>, guest: &mut GuestSpec) {
 }
 
 /// Accepts the spellings of the host's platform.
-pub(super) fn platform(text: &str) -> Result<(), String> {
+pub(crate) fn platform(text: &str) -> Result<(), String> {
     let text = text.to_ascii_lowercase().replace("x86_64", "amd64").replace("aarch64", "arm64");
     match text.split('/').collect::<Vec<_>>()[..] {
         ["linux"] => Ok(()),

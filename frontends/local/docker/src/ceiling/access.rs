@@ -24,7 +24,7 @@ pub struct Access {
 
 impl Access {
     /// Gives this access to a new workload, and returns the values of its secrets by credential name.
-    pub fn apply(&self, workload: &mut Workload) -> BTreeMap<String, String> {
+    pub(crate) fn apply(&self, workload: &mut Workload) -> BTreeMap<String, String> {
         workload.grants.extend_from_slice(&self.grants);
         workload.ignored_hosts.clone_from(&self.ignored_hosts);
 

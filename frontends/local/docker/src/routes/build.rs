@@ -2,22 +2,24 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Seek};
+use std::io::{self, Seek, Write};
 use std::sync::Arc;
 
 use axum::http::StatusCode;
 use axum::response::Response;
 use bollard_stubs::models::ImageId;
+use nova_build::{Build, BuildContext, BuildOutput, BuildSpec, Dockerfile, builder_workload};
 use nova_images::space::FloorWriter;
 use nova_images::store::{Image, normalize};
 use nova_local::compat::Refusal;
 use nova_local::profile::short_id;
+use nova_local::shares::SharedPaths;
 use nova_local_api::Labels;
+use nova_local_client::{AccessRequest, Draft};
 use nova_proto::spec::Runtime;
 
 use super::progress::{self, Progress};
 use super::{networks, pull, system};
-use crate::backend::BuildJob;
 use crate::ceiling::{Access, Limits};
 use crate::error::{ApiError, FieldContext, Result};
 use crate::http::Request;
@@ -30,6 +32,15 @@ const UNSUPPORTED: [&str; 8] =
     ["cgroupparent", "cpusetcpus", "cpusetmems", "outputs", "remote", "securityopt", "shmsize", "ulimits"];
 /// Parameters without which the build still gives the same image.
 const IGNORED: [&str; 4] = ["cachefrom", "cpushares", "extrahosts", "memswap"];
+
+/// A build, after the ceiling has been applied.
+struct BuildJob {
+    spec: BuildSpec,
+    /// The access of `RUN` steps.
+    access: Access,
+    /// The limits of the builder.
+    limits: Limits,
+}
 
 /// The handling of a build's base images, output and result.
 struct BuildOptions {
@@ -60,18 +71,18 @@ pub(super) fn build(server: Arc<Server>, mut request: Request) -> Result<Respons
 
     let labels = parse_map(&request, "labels")?;
     let access = access(&server, &request, &labels)?;
-    let job = BuildJob {
-        context,
-        dockerfile: request.param("dockerfile").map(str::to_owned),
+    let spec = BuildSpec {
+        context: BuildContext::Archive(context),
+        dockerfile: request.param("dockerfile").map_or(Dockerfile::Default, |path| Dockerfile::Path(path.into())),
         args: parse_map(&request, "buildargs")?,
         target: request.param("target").map(str::to_owned),
         no_cache: request.flag("nocache"),
         cache_scope: server.project.clone(),
-        limits: server.ceiling.limits.clamp(limits, Runtime::Microvm, &mut options.warnings),
         labels,
-        access,
     };
 
+    let limits = server.ceiling.limits.clamp(limits, Runtime::Microvm, &mut options.warnings);
+    let job = BuildJob { spec, access, limits };
     progress::respond(move |progress| run(&server, job, &options, progress))
 }
 
@@ -135,7 +146,7 @@ fn parse_map(request: &Request, name: &'static str) -> Result<BTreeMap<String, S
 }
 
 fn run(server: &Server, job: BuildJob, options: &BuildOptions, progress: &Progress<'_>) -> Result<()> {
-    let mut verbose = if options.is_quiet { None } else { Some(progress) };
+    let verbose = if options.is_quiet { None } else { Some(progress) };
     if let Some(progress) = verbose {
         for warning in &options.warnings {
             progress.print(format!("warning: {warning}\n"))?;
@@ -144,14 +155,7 @@ fn run(server: &Server, job: BuildJob, options: &BuildOptions, progress: &Progre
     }
 
     let _lock = lock(&server.build_lock);
-    let mut resolve = move |name: &str| match server.find_image(name)? {
-        Some(image) if !options.always_pull => Ok(image),
-        _ => Ok(pull::pull(server, name, None, verbose)?),
-    };
-    let image = match &mut verbose {
-        Some(output) => server.backend.build(job, &mut resolve, output)?,
-        None => server.backend.build(job, &mut resolve, &mut io::sink())?,
-    };
+    let image = execute(server, job, options, verbose)?;
 
     if options.tags.is_empty() {
         server.images.insert(image.id.as_str(), &image.id)?;
@@ -161,6 +165,34 @@ fn run(server: &Server, job: BuildJob, options: &BuildOptions, progress: &Progre
     }
 
     Ok(report(&image, options, progress)?)
+}
+
+fn execute(server: &Server, job: BuildJob, options: &BuildOptions, progress: Option<&Progress<'_>>) -> Result<Image> {
+    let shared = SharedPaths::load(&server.home)?;
+    let build = Build::prepare(job.spec, &shared)?;
+
+    let mut workload = builder_workload();
+    job.limits.apply(&mut workload.guest);
+
+    let mut builder = Draft::new(&server.local, workload, &AccessRequest::default(), shared)?;
+    builder.set_emulation(server.ceiling.allows_emulation);
+    for (credential, value) in job.access.apply(&mut builder.workload) {
+        builder.secrets.push((credential, value.into_bytes().into()));
+    }
+
+    let mut writer: Box<dyn Write> = match progress {
+        Some(progress) => Box::new(progress),
+        None => Box::new(io::sink()),
+    };
+    let mut output = BuildOutput { writer: &mut writer, denials: &*server.output.denials };
+    Ok(build.run(&server.local, builder, &mut |name| Ok(base_image(server, name, options, progress)?), &mut output)?)
+}
+
+fn base_image(server: &Server, name: &str, options: &BuildOptions, progress: Option<&Progress<'_>>) -> Result<Image> {
+    match server.find_image(name)? {
+        Some(image) if !options.always_pull => Ok(image),
+        _ => pull::pull(server, name, None, progress),
+    }
 }
 
 /// Sends the image's ID in each of the forms that clients look for.

@@ -60,7 +60,7 @@ pub(super) fn create(server: Arc<Server>, mut request: Request) -> Result<Respon
     warnings.extend(save(&server, record, workload, secret_values)?);
     for warning in &mut warnings {
         *warning = warning.trim_start_matches("warning: ").to_owned();
-        server.backend.note(&format!("warning: {name}: {warning}"));
+        server.note(&format!("warning: {name}: {warning}"));
     }
 
     Ok(http::created(&ContainerCreateResponse { id, warnings }))
@@ -261,7 +261,7 @@ fn save(
 ) -> Result<Vec<String>> {
     server.ceiling.check(&workload)?;
     volumes::check_disks(server, &workload, &[])?;
-    server.backend.check(&workload).map_err(ApiError::invalid)?;
+    nova_local_client::check_host(&server.local, &workload).map_err(ApiError::invalid)?;
 
     for path in workload.guest.mounts.iter().filter_map(MountSpec::shared_path).map(Path::new) {
         let result =

@@ -102,7 +102,7 @@ async fn call(handler: Handler, server: Arc<Server>, request: Request) -> Result
         if let Err(error) = &result
             && error.status == StatusCode::FORBIDDEN
         {
-            server.backend.note(&format!("refused a request: {error}"));
+            server.note(&format!("refused a request: {error}"));
         }
         result
     });
@@ -143,7 +143,7 @@ async fn fallback(State(server): State<Arc<Server>>, method: Method, uri: Uri, b
     // Some clients hide this error.
     let error = not_implemented(&method, uri.path());
     let note = format!("refused a request: {error}");
-    spawn_blocking(move || server.backend.note(&note));
+    spawn_blocking(move || server.note(&note));
     error
 }
 

@@ -7,14 +7,40 @@ use axum::response::Response;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use bollard_stubs::models::{CreateImageInfo, ProgressDetail};
 use nova_images::store::{Image, normalize};
+use nova_registry::{Login, PullError, PullErrorKind, PullEvent, PullProgress, pull_from_registry};
+use serde::Deserialize;
 
 use super::progress::{self, Progress};
 use super::system;
-use crate::backend::{Credentials, PullProgress, RegistryLogin};
 use crate::error::{ApiError, Result};
 use crate::http::Request;
 use crate::server::Server;
+use crate::spec::non_empty;
 use crate::state::{parse_reference, repository};
+
+/// The contents of the `X-Registry-Auth` header. The server's threads wipe the memory that they free.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Credentials {
+    /// The user for `password`.
+    #[serde(alias = "Username")]
+    username: Option<String>,
+    /// A password or access token.
+    #[serde(alias = "Password")]
+    password: Option<String>,
+    /// An OAuth refresh token.
+    #[serde(rename = "identitytoken", alias = "IdentityToken")]
+    identity_token: Option<String>,
+    /// A bearer token for the registry.
+    #[serde(rename = "registrytoken", alias = "RegistryToken")]
+    registry_token: Option<String>,
+}
+
+/// Sends the events of a pull to its client.
+struct PullReporter<'a> {
+    server: &'a Server,
+    progress: Option<&'a Progress<'a>>,
+}
 
 pub(super) fn create(server: Arc<Server>, request: Request) -> Result<Response> {
     if request.param("fromSrc").is_some() {
@@ -43,7 +69,7 @@ pub(super) fn create(server: Arc<Server>, request: Request) -> Result<Response> 
 pub(super) fn pull(
     server: &Server,
     name: &str,
-    credentials: Option<Credentials>,
+    credentials: Option<Login>,
     progress: Option<&Progress<'_>>,
 ) -> Result<Image> {
     let ceiling = &server.ceiling;
@@ -58,15 +84,16 @@ pub(super) fn pull(
     // Clients attach the user's credentials to whatever pull a Compose file asks for.
     let may_log_in = ceiling.logins.iter().any(|scope| scope.contains(&reference));
     let login = if may_log_in {
-        credentials.map_or(RegistryLogin::User, RegistryLogin::Client)
+        credentials.unwrap_or(Login::DockerConfig)
     } else if ceiling.registries.iter().any(|scope| scope.contains(&reference)) {
-        RegistryLogin::Anonymous
+        Login::Anonymous
     } else {
         let remedy = format!("pass --registry {registry} or --image {name} to `nova serve`");
         return Err(ApiError::forbidden(format!("cannot pull {name}: {remedy}")));
     };
 
-    let image = match server.backend.pull(&name, login, &|step| report(progress, step)) {
+    let pulled = pull_from_registry(&server.home, &name, &login, &PullReporter { server, progress });
+    let image = match pulled.map_err(to_api_error) {
         Err(error) if !may_log_in => {
             let remedy =
                 format!("`nova serve` needs --image for a local image, or --login {registry} for a private one");
@@ -79,17 +106,12 @@ pub(super) fn pull(
     Ok(image)
 }
 
-fn report(progress: Option<&Progress<'_>>, step: PullProgress) {
-    let message = CreateImageInfo {
-        id: step.layer.map(|index| format!("layer {}", index + 1)),
-        status: Some(step.status),
-        progress_detail: Some(ProgressDetail { current: step.bytes.map(u64::cast_signed), total: None }),
-        error_detail: None,
-    };
-
-    // The pull continues without its client, which will probably retry.
-    if let Some(progress) = progress {
-        let _ = progress.send(&message);
+fn to_api_error(error: PullError) -> ApiError {
+    match error.kind {
+        PullErrorKind::InvalidName => ApiError::invalid(error),
+        // Clients recognize this phrase.
+        PullErrorKind::NotFound | PullErrorKind::Denied => ApiError::not_found(format!("No such image: {error}")),
+        PullErrorKind::Other => ApiError::internal(error),
     }
 }
 
@@ -101,15 +123,46 @@ fn full_name(image: &str, version: Option<&str>) -> String {
 }
 
 /// Like Docker, ignores a header that is empty or malformed.
-fn credentials(request: &Request) -> Option<Credentials> {
+fn credentials(request: &Request) -> Option<Login> {
     let header = request.headers.get("x-registry-auth")?.to_str().ok()?;
     let json = BASE64_URL_SAFE_NO_PAD.decode(header.trim_end_matches('=')).ok()?;
-    let mut credentials: Credentials = serde_json::from_slice(&json).ok()?;
+    let credentials: Credentials = serde_json::from_slice(&json).ok()?;
 
-    let mut has_secret = false;
-    for secret in [&mut credentials.password, &mut credentials.identity_token, &mut credentials.registry_token] {
-        secret.take_if(|secret| secret.is_empty());
-        has_secret |= secret.is_some();
+    if let Some(token) = non_empty(&credentials.registry_token) {
+        return Some(Login::RegistryToken(token.into()));
     }
-    has_secret.then_some(credentials)
+    if let Some(token) = non_empty(&credentials.identity_token) {
+        return Some(Login::IdentityToken(token.into()));
+    }
+
+    let password = non_empty(&credentials.password)?;
+    Some(Login::Password { user: credentials.username.unwrap_or_default(), password: password.into() })
+}
+
+impl PullReporter<'_> {
+    fn send(&self, status: &str, layer: Option<usize>, bytes: Option<u64>) {
+        let Some(progress) = self.progress else { return };
+        let message = CreateImageInfo {
+            id: layer.map(|index| format!("layer {}", index + 1)),
+            status: Some(status.to_owned()),
+            progress_detail: Some(ProgressDetail { current: bytes.map(u64::cast_signed), total: None }),
+            error_detail: None,
+        };
+
+        // The pull continues without its client, which will probably retry.
+        let _ = progress.send(&message);
+    }
+}
+
+impl PullProgress for PullReporter<'_> {
+    fn report(&self, event: PullEvent<'_>) {
+        match event {
+            PullEvent::Started { .. } => self.send("Pulling", None, None),
+            PullEvent::Progress { layer, bytes } => self.send("Downloading", Some(layer), Some(bytes)),
+            PullEvent::Verified { layer } => self.send("Download complete", Some(layer), None),
+            PullEvent::Converting => self.send("Converting", None, None),
+            // It may name the user's mirrors and credential helpers.
+            PullEvent::Warning(text) => self.server.note(&format!("warning: {text}")),
+        }
+    }
 }

@@ -7,11 +7,11 @@ use nova_engine::engine::Policy;
 use nova_engine::explain::{ForecastVerdict, forecast};
 use nova_local::{names, rules};
 use nova_local_api::{Destination, Grant, HTTP_PORT, HTTPS_PORT, Workload};
+use nova_local_client::network::KnownProxies;
 
 use super::calls::{Call, CallLog};
 use super::paths;
 use super::report::Report;
-use crate::network::KnownProxies;
 use crate::observe::mcp;
 use crate::observe::proposal::{self, Proposal};
 

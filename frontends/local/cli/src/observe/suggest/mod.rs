@@ -25,6 +25,7 @@ use anyhow::Context;
 use nova_local::home::Home;
 use nova_local::records;
 use nova_local_api::Workload;
+use nova_local_client::network::KnownProxies;
 use serde_json::json;
 
 use self::calls::CallLog;
@@ -33,7 +34,6 @@ use super::cluster::NOVA_NAMESPACE;
 use super::event::Event;
 use super::log::{self, Log, raw_field};
 use crate::kubectl::Kubectl;
-use crate::network::KnownProxies;
 use crate::output;
 use crate::rules::manage;
 

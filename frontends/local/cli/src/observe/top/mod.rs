@@ -24,7 +24,7 @@ use super::event::Event;
 use super::log::{self, Log, raw_field};
 use super::why;
 use crate::output::{self, now_ms};
-use crate::{lifecycle, ps};
+use crate::{node, ps};
 
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// Lines before the window that are searched for denials, per log. It limits the time to start.
@@ -156,7 +156,7 @@ impl Top {
     }
 
     fn refresh(&mut self, home: &Home) -> anyhow::Result<()> {
-        let workloads = lifecycle::list(home, &LabelSelector::default())?;
+        let workloads = node::local(home).list(&LabelSelector::default())?;
         let now = now_ms() / 1000;
         self.model.track(workloads.iter().map(|info| info.workload.pod_uid.as_str()), now);
         log::open_added(home, &mut self.logs);

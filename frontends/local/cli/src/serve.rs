@@ -1,27 +1,28 @@
 //! `nova serve`: turns flags into a ceiling, and runs [`nova_docker_api`] under it.
 
-mod backend;
-
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::path::Path;
 use std::str::FromStr;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use nova_docker_api::{Access, Backend, Ceiling, Limits, Listener, RegistryScope, Share};
+use nova_docker_api::{Access, Ceiling, Limits, Listener, RegistryScope, ServerOutput, Share};
 use nova_images::store::normalize;
 use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
 use nova_local::{compat, secret};
 use nova_local_api::{Destination, Scope, Workload};
+use nova_local_client::{Draft, LocalNode, check_host, emulation, exposure, network};
 use nova_proto::spec::{MountSpec, Runtime};
+use nova_registry::PullPolicy;
 
-use self::backend::HostBackend;
-use crate::image::{self, PullPolicy};
+use crate::build::AuditedDenials;
 use crate::rules::RuleArgs;
-use crate::run::{Draft, args, exposure};
-use crate::{emulation, network, output};
+use crate::run::args;
+use crate::{node, output};
 
+/// Bounds the text from a request in a note.
+const MAX_NOTE_LEN: usize = 600;
 /// The value of a list flag that removes its default.
 const NONE: &str = "none";
 
@@ -80,14 +81,15 @@ pub(crate) struct ServeArgs {
 }
 
 pub(crate) fn run(home: &Home, args: &ServeArgs) -> anyhow::Result<()> {
-    let backend = HostBackend { home: home.clone(), allows_emulation: args.allow_emulation };
-    let widest = args.widest_workload(home)?;
-    let ceiling = args.to_ceiling(home, &widest)?;
+    let node = node::local(home);
+    let widest = args.widest_workload(&node)?;
+    let ceiling = args.to_ceiling(&node, &widest)?;
+    check_host(&node, &widest.workload)?;
 
-    backend.check(&widest.workload)?;
-    let listener = Listener::bind(home, &args.name, ceiling, Box::new(backend))?;
-    exposure::warn(home, &widest.workload)?;
-    network::warn(home, &widest.workload)?;
+    let server_output = ServerOutput { on_note: print_note, denials: Box::new(AuditedDenials(home.clone())) };
+    let listener = Listener::bind(node.clone(), &args.name, ceiling, server_output)?;
+    exposure::warn(&node, &widest.workload)?;
+    network::warn(&node, &widest.workload)?;
 
     let address = format!("unix://{}", listener.path().display());
     if args.json {
@@ -100,9 +102,13 @@ pub(crate) fn run(home: &Home, args: &ServeArgs) -> anyhow::Result<()> {
     listener.run()
 }
 
+fn print_note(message: &str) {
+    output::note(&format!("nova: {}", output::truncate(&message.replace('\n', " "), MAX_NOTE_LEN)));
+}
+
 impl ServeArgs {
     /// Returns a workload that uses all of the flags, so that they get the checks and warnings of `nova run`.
-    fn widest_workload(&self, home: &Home) -> anyhow::Result<Draft> {
+    fn widest_workload(&self, node: &LocalNode) -> anyhow::Result<Draft> {
         let mut workload = Workload { name: "each-container".to_owned(), ..Workload::default() };
         workload.guest.runtime = self.isolation;
         self.limits().apply(&mut workload.guest);
@@ -117,13 +123,13 @@ impl ServeArgs {
             });
         }
 
-        let shared = SharedPaths::load(home)?.with_mounts(&workload.guest.mounts);
-        let mut draft = Draft::from_workload(workload, &self.rules, shared)?;
+        let shared = SharedPaths::load(node.home())?.with_mounts(&workload.guest.mounts);
+        let mut draft = Draft::new(node, workload, &self.rules.to_request(), shared)?;
         draft.set_emulation(self.allow_emulation);
         Ok(draft)
     }
 
-    fn to_ceiling(&self, home: &Home, widest: &Draft) -> anyhow::Result<Ceiling> {
+    fn to_ceiling(&self, node: &LocalNode, widest: &Draft) -> anyhow::Result<Ceiling> {
         Ok(Ceiling {
             access: access(widest)?,
             shares: shares(&widest.workload)?,
@@ -135,7 +141,7 @@ impl ServeArgs {
             max_containers: self.max_containers,
             registries: parse_list("--registry", &self.registry)?,
             logins: self.login.clone(),
-            images: self.images(home)?,
+            images: self.images(node)?,
         })
     }
 
@@ -143,9 +149,9 @@ impl ServeArgs {
         Limits { memory_mib: self.memory, millicpus: self.cpus, pids: self.pids_limit, timeout_s: self.timeout }
     }
 
-    fn images(&self, home: &Home) -> anyhow::Result<BTreeSet<String>> {
+    fn images(&self, node: &LocalNode) -> anyhow::Result<BTreeSet<String>> {
         for name in &self.image {
-            image::ensure_named(home, name, PullPolicy::Missing).context("invalid --image")?;
+            node.puller().ensure_named(name, PullPolicy::Missing).context("invalid --image")?;
         }
 
         Ok(self.image.iter().map(|name| normalize(name)).collect())

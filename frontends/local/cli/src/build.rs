@@ -7,20 +7,22 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
+use nova_build::{
+    Build, BuildContext, BuildOutput, BuildSpec, DenialFeed, DenialReporter, Dockerfile, builder_workload,
+};
 use nova_images::store::Image;
 use nova_local::compat::{parse_cpus, parse_memory};
 use nova_local::home::Home;
 use nova_local::shares::{self, SharedPaths};
+use nova_local_api::Workload;
+use nova_local_client::{Draft, LocalNode};
+use nova_registry::{PullPolicy, parse_platform, parse_tag, spool, spool_decompressed};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 
-use super::builder::builder_workload;
-use super::context::{BuildContext, Dockerfile};
-use super::job::{Build, BuildSpec};
-use crate::image::{self, PullPolicy, parse_platform};
-use crate::output;
+use crate::observe::{self, DenialNotices};
 use crate::rules::RuleArgs;
-use crate::run::Draft;
 use crate::run::args::parse_label;
+use crate::{image, node, output};
 
 /// The path that stands for standard input.
 const STDIN: &str = "-";
@@ -32,7 +34,7 @@ pub(crate) struct BuildArgs {
     /// A directory, or - for a tar archive or a Dockerfile on standard input
     context: PathBuf,
     /// Name the image
-    #[arg(short, long, value_name = "NAME[:TAG]", value_parser = image::parse_tag)]
+    #[arg(short, long, value_name = "NAME[:TAG]", value_parser = parse_tag)]
     tag: Vec<String>,
     /// The Dockerfile, or - for standard input [default: CONTEXT/Dockerfile]
     #[arg(short, long)]
@@ -82,22 +84,27 @@ pub(crate) struct BuildArgs {
     allow_emulation: bool,
 }
 
+/// Describes the denials of a builder as `nova run` does, from the audit logs.
+pub(crate) struct AuditedDenials(pub(crate) Home);
+
 /// A writer that keeps the last [`MAX_TAIL_BYTES`].
 #[derive(Default)]
 struct Tail(VecDeque<u8>);
 
 /// Prints the ID of the new image.
 pub(crate) fn run(home: &Home, args: &BuildArgs) -> anyhow::Result<()> {
+    let node = node::local(home);
     let shared = SharedPaths::load(home)?;
     let id_file = args.iidfile.as_deref().map(|path| shared.resolve(path)).transpose()?;
     let build = Build::prepare(args.to_spec(home, &shared)?, &shared)?;
-    let builder = args.to_builder(shared)?;
+    let builder = args.to_builder(&node, shared)?;
 
     let policy = if args.pull { PullPolicy::Always } else { PullPolicy::Missing };
     let mut tail = Tail::default();
-    let log: &mut dyn Write = if args.quiet { &mut tail } else { &mut io::stderr() };
+    let writer: &mut dyn Write = if args.quiet { &mut tail } else { &mut io::stderr() };
+    let mut log = BuildOutput { writer, denials: &AuditedDenials(home.clone()) };
 
-    let built = build.run(home, builder, &mut |name| image::ensure_named(home, name, policy), log);
+    let built = build.run(&node, builder, &mut |name| Ok(node.puller().ensure_named(name, policy)?), &mut log);
     let image = built.inspect_err(|_| tail.print())?;
 
     for name in &args.tag {
@@ -152,7 +159,7 @@ impl BuildArgs {
         }
 
         ensure!(self.file.is_none(), "standard input is not a tar archive, so it is the Dockerfile: remove --file");
-        let empty = image::spool(&home.images(), |_| Ok(()))?;
+        let empty = spool(&home.images(), |_| Ok(()))?;
         Ok((BuildContext::Archive(empty), Dockerfile::Inline(shares::read_text(input)?)))
     }
 
@@ -169,12 +176,12 @@ impl BuildArgs {
         arguments
     }
 
-    fn to_builder(&self, shared: SharedPaths) -> anyhow::Result<Draft> {
+    fn to_builder(&self, node: &LocalNode, shared: SharedPaths) -> anyhow::Result<Draft> {
         let mut workload = builder_workload();
         workload.guest.memory_mib = self.memory;
         workload.guest.options.millicpus = self.cpus;
 
-        let mut draft = Draft::from_workload(workload, &self.rules, shared)?;
+        let mut draft = Draft::new(node, workload, &self.rules.to_request(), shared)?;
         draft.set_emulation(self.allow_emulation);
         Ok(draft)
     }
@@ -182,7 +189,7 @@ impl BuildArgs {
 
 fn read_stdin(home: &Home) -> anyhow::Result<File> {
     ensure!(!io::stdin().is_terminal(), "standard input is a terminal: pipe a file into it");
-    image::spool_decompressed(&home.images(), io::stdin().lock()).context("failed to read standard input")
+    spool_decompressed(&home.images(), io::stdin()).context("failed to read standard input")
 }
 
 /// Fails if a workload has planted a symlink at the real path during the build.
@@ -190,6 +197,20 @@ fn write_id(real: &Path, image: &Image) -> io::Result<()> {
     let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = openat2(CWD, real, flags, Mode::from_raw_mode(0o666), ResolveFlags::NO_SYMLINKS)?;
     File::from(file).write_all(image.id.as_str().as_bytes())
+}
+
+impl DenialReporter for AuditedDenials {
+    fn follow(&self, builder: &Workload) -> io::Result<DenialFeed> {
+        let mut notices = DenialNotices::open(&self.0, builder).map_err(io::Error::other)?;
+        Ok(Box::new(move || notices.poll()))
+    }
+
+    fn summarize(&self, builder: &Workload) -> String {
+        match observe::build_summary(&self.0, builder) {
+            Ok(summary) => summary,
+            Err(error) => format!("nova: failed to summarize the denials: {error:#}"),
+        }
+    }
 }
 
 impl Tail {

@@ -1,0 +1,196 @@
+//! Pulls, lists and removes images.
+
+use std::io::{self, IsTerminal};
+use std::os::unix::fs::MetadataExt;
+use std::time::Duration;
+
+use anyhow::{Context, bail, ensure};
+use indicatif::DecimalBytes;
+use nova_images::store::{Image, ImageStore};
+use nova_local::hints;
+use nova_local::home::Home;
+use nova_local::profile::short_id;
+use nova_local::shares::SharedPaths;
+use nova_local::{records, trash};
+use nova_local_api::Workload;
+use nova_proto::ids::ImageDigest;
+use nova_registry::{PulledImage, Puller, find_by_id, parse_platform, stored_name};
+use serde::Serialize;
+
+use crate::{output, progress};
+
+/// The width that the other columns leave.
+const MAX_NAME_WIDTH: usize = 46;
+
+#[derive(clap::Args)]
+pub(crate) struct PullArgs {
+    /// [REGISTRY/]NAME[:TAG][@DIGEST], oci:DIR[:TAG], or a `docker save` archive [default: standard input]
+    image: Option<String>,
+    /// A `docker save` archive, whatever its file name
+    #[arg(short, long, value_name = "FILE", conflicts_with = "image")]
+    input: Option<String>,
+    /// Only this host's platform is accepted
+    #[arg(long = "platform", value_name = "PLATFORM", value_parser = parse_platform)]
+    _platform: Option<String>,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct ImagesArgs {
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct RmiArgs {
+    /// Names or IDs
+    #[arg(required_unless_present = "dangling")]
+    images: Vec<String>,
+    /// Remove unused images whose name now refers to a newer one
+    #[arg(long)]
+    dangling: bool,
+}
+
+/// An image in `nova images`.
+#[derive(Serialize)]
+struct Listing {
+    id: ImageDigest,
+    names: Vec<String>,
+    size_bytes: u64,
+    /// Unix milliseconds.
+    pulled_at: u64,
+}
+
+/// Prints the ID of the image. No other command applies an archive's tags, with which it can replace any image.
+pub(crate) fn pull(home: &Home, args: &PullArgs) -> anyhow::Result<()> {
+    let reference = match (args.input.as_deref(), args.image.as_deref()) {
+        (None | Some("-" | "/dev/stdin"), None | Some("-")) => None,
+        (Some(file), _) => Some(format!("docker-archive:{file}")),
+        (None, Some(image)) => Some(image.to_owned()),
+    };
+    ensure!(reference.is_some() || !io::stdin().is_terminal(), "name an image, or pipe an archive into this command");
+
+    let puller = Puller::new(home, progress::display);
+    // Nix and Bazel leave their archives behind symlinks.
+    let shared = SharedPaths::load(home)?.trusting_checkouts();
+    let PulledImage { image, tags } = match &reference {
+        Some(reference) => puller.pull(&shared, reference)?,
+        None => puller.load("standard input", io::stdin())?,
+    };
+
+    for name in tags {
+        tag(home, &name, &image)?;
+    }
+
+    output::print(&format!("{}\n", image.id))
+}
+
+/// Makes `name` refer to `image`, and tells the user.
+pub(crate) fn tag(home: &Home, name: &str, image: &Image) -> anyhow::Result<()> {
+    let replaced = nova_registry::tag(&home.images(), name, image)?;
+    print_tag(name, replaced.as_ref());
+    Ok(())
+}
+
+pub(crate) fn print_tag(name: &str, replaced: Option<&ImageDigest>) {
+    let name = output::escape(name);
+    match replaced {
+        Some(id) => output::note(&format!("Tagged {name}, which was {}", short_id(id))),
+        None => output::note(&format!("Tagged {name}")),
+    }
+}
+
+pub(crate) fn list(home: &Home, args: &ImagesArgs) -> anyhow::Result<()> {
+    let images = listings(&home.images())?;
+    if args.json {
+        return output::print_json(&images);
+    }
+
+    let unnamed = ["<none>".to_owned()];
+    let mut rows = Vec::new();
+    for image in &images {
+        let names = if image.names.is_empty() { unnamed.as_slice() } else { &image.names };
+        let size = DecimalBytes(image.size_bytes);
+        for name in names {
+            rows.push([shorten(name), short_id(&image.id).into(), size.to_string(), output::age(image.pulled_at)]);
+        }
+    }
+
+    output::print(&output::table(["NAME", "ID", "SIZE", "PULLED"], rows))
+}
+
+/// Removes names, and each image that loses its last name or is selected by ID.
+pub(crate) fn remove(home: &Home, args: &RmiArgs) -> anyhow::Result<()> {
+    let store = home.images();
+    let _lock = home.lock()?;
+    let workloads = records::with_storage(home)?;
+    let user = |id: &ImageDigest| workloads.iter().find(|it| it.guest.image.as_deref() == Some(id.as_str()));
+
+    for reference in &args.images {
+        let name = stored_name(reference)?;
+        let mut names = store.names()?;
+
+        let id = match names.remove(&name) {
+            Some(removed) if names.values().any(|other| other.id == removed.id) => {
+                store.edit_names(|names| _ = names.remove(&name))?;
+                output::print(&format!("Untagged {}\n", shorten(&name)))?;
+                continue;
+            }
+            Some(removed) => removed.id,
+            None => {
+                let image = find_by_id(&store, reference)?;
+                image.with_context(|| format!("no image {reference}: see `nova images`"))?.id
+            }
+        };
+
+        if let Some(Workload { name, .. }) = user(&id) {
+            bail!("cannot remove {reference}: workload {name} uses it; {}", hints::remove_first(name));
+        }
+
+        delete(&store, &id)?;
+    }
+
+    for image in listings(&store)? {
+        if args.dangling && image.names.is_empty() && user(&image.id).is_none() {
+            delete(&store, &image.id)?;
+        }
+    }
+
+    store.collect_garbage(Duration::ZERO).context("failed to delete unused layers")
+}
+
+fn delete(store: &ImageStore, id: &ImageDigest) -> anyhow::Result<()> {
+    let removed = store.remove(id, |dir| trash::remove_tree(dir).map_err(io::Error::other));
+    removed.with_context(|| format!("failed to remove image {}", short_id(id)))?;
+
+    output::print(&format!("Deleted {}\n", short_id(id)))
+}
+
+/// Returns all images, most recently pulled first.
+fn listings(store: &ImageStore) -> anyhow::Result<Vec<Listing>> {
+    let all_names = store.names()?;
+    let mut images = Vec::new();
+    for id in store.ids()? {
+        // Another command may be removing it.
+        let Some(image) = store.find(id.as_str())? else { continue };
+        let Ok(root) = image.root.metadata() else { continue };
+
+        let names = all_names.iter().filter(|(_, named)| named.id == id).map(|(name, _)| name.clone()).collect();
+        images.push(Listing { id, names, size_bytes: root.len(), pulled_at: root.mtime().unsigned_abs() * 1000 });
+    }
+
+    images.sort_by_key(|image| (std::cmp::Reverse(image.pulled_at), image.id.clone()));
+    Ok(images)
+}
+
+/// Cuts the middle out of a long name, since both its ends are significant.
+fn shorten(name: &str) -> String {
+    let name = output::escape(name);
+    let width = MAX_NAME_WIDTH + (output::line_limit() - output::MIN_WIDTH);
+    if name.len() <= width {
+        return name;
+    }
+
+    let kept = (width - 3) / 2;
+    format!("{}...{}", &name[..kept], &name[name.len() - kept..])
+}

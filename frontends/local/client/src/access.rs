@@ -1,0 +1,144 @@
+//! Gives a workload the grants, presets and secrets that the user has asked for.
+
+use anyhow::{Context, bail, ensure};
+use nova_local::grant;
+use nova_local::rules::{check, plan};
+use nova_local::shares::SharedPaths;
+use nova_local_api::{Destination, Grant, Scheme, Secret, Workload};
+
+use crate::grant::parse_allow;
+use crate::note::Note;
+use crate::preset::Preset;
+use crate::secret;
+
+/// The access that flags or a Compose file ask for, as the user wrote it.
+///
+/// Its serialized form is part of the hash of a Compose service, so renaming a field recreates all services.
+#[derive(Clone, Default, serde::Serialize)]
+pub struct AccessRequest {
+    /// Grants.
+    pub allow: Vec<String>,
+    /// The names or paths of presets.
+    pub preset: Vec<String>,
+    /// Secrets, in the syntax of [`secret`].
+    pub secret: Vec<String>,
+    /// Results of [`parse_ignored_host`](crate::parse_ignored_host).
+    pub ignore_denied: Vec<String>,
+}
+
+/// Secret values by credential name.
+pub type SecretValues = Vec<(String, zeroize::Zeroizing<Vec<u8>>)>;
+
+/// The names by which the user knows a workload's settings: its flags, or its Compose keys.
+struct SettingNames {
+    allow: &'static str,
+    secret: &'static str,
+    env: &'static str,
+}
+
+impl AccessRequest {
+    /// Sets the grants, secrets and placeholder variables of a new workload, whose name and pod UID are set.
+    pub fn configure(
+        &self,
+        workload: &mut Workload,
+        shared: &SharedPaths,
+        on_note: &dyn Fn(Note<'_>),
+    ) -> anyhow::Result<SecretValues> {
+        for text in &self.allow {
+            workload.grants.push(parse_allow("--allow", text)?);
+        }
+
+        // If a URL had a misspelled host, an implied grant would lift the restriction that it was meant to be.
+        let implies_grants = !workload.grants.iter().any(is_external_url);
+
+        let mut presets = Vec::new();
+        for name in &self.preset {
+            let preset = Preset::load(name, workload, shared)?;
+            workload.grants.extend_from_slice(&preset.grants);
+            workload.ignored_hosts.extend(preset.ignored_hosts.iter().cloned());
+            presets.push(preset);
+        }
+        workload.ignored_hosts.extend(self.ignore_denied.iter().cloned());
+
+        let mut values = SecretValues::new();
+        for flag in &self.secret {
+            let (secret, value) = secret::read(SettingNames::new(workload).secret, flag, &workload.pod_uid, shared)?;
+            values.push((secret.credential.clone(), value));
+            add_secret(workload, secret, implies_grants, on_note)?;
+        }
+        for preset in &presets {
+            let added = add_preset_secrets(workload, preset, shared);
+            values.extend(added.with_context(|| format!("cannot use the preset {}", preset.name))?);
+        }
+
+        nova_local::secret::configure_git(workload);
+        nova_local::secret::check_files(workload, &[])?;
+        check(workload)?;
+        Ok(values)
+    }
+}
+
+impl SettingNames {
+    fn new(workload: &Workload) -> Self {
+        match workload.project {
+            Some(_) => Self { allow: "x-nova.allow", secret: "x-nova.secrets", env: "environment" },
+            None => Self { allow: "--allow", secret: "--secret", env: "-e" },
+        }
+    }
+}
+
+fn is_external_url(grant: &Grant) -> bool {
+    matches!(grant.scheme, Scheme::Http | Scheme::Https) && matches!(grant.to, Destination::Host(_))
+}
+
+/// Adds the secrets of `preset` that the user has not replaced. They imply no grants.
+fn add_preset_secrets(workload: &mut Workload, preset: &Preset, shared: &SharedPaths) -> anyhow::Result<SecretValues> {
+    let missing: Vec<_> = preset.secrets.iter().filter(|flag| !secret::is_replaced(flag, &workload.secrets)).collect();
+
+    let mut values = SecretValues::new();
+    for flag in missing {
+        let (secret, value) = secret::read(SettingNames::new(workload).secret, flag, &workload.pod_uid, shared)?;
+        values.push((secret.credential.clone(), value));
+        add_secret(workload, secret, false, &|_| {})?;
+    }
+
+    Ok(values)
+}
+
+fn add_secret(
+    workload: &mut Workload,
+    secret: Secret,
+    implies_grants: bool,
+    on_note: &dyn Fn(Note<'_>),
+) -> anyhow::Result<()> {
+    let SettingNames { allow, secret: setting, env } = SettingNames::new(workload);
+    let variable = &secret.variable;
+    let previous = workload.guest.env.insert(variable.clone(), nova_local::secret::placeholder(&secret));
+    ensure!(
+        previous.is_none(),
+        "invalid {setting} {variable}: the variable is already set; remove it from {env}, or list its hosts together"
+    );
+
+    if let Some(other) = workload.secrets.iter().find(|other| other.placeholder_name() == secret.placeholder_name()) {
+        bail!("invalid {setting} {variable}: it has the same placeholder as {}; rename one", other.variable);
+    }
+
+    for host in &secret.hosts {
+        if plan::https_ports(&workload.grants, host).is_empty() {
+            // An implied grant would have neither the limits nor the addresses of a wildcard for the host's domain.
+            let mut covering = workload.grants.iter().filter(|grant| grant.to.includes(host));
+            let has_settings = covering.any(|grant| grant.intercepts() || !grant.addresses.is_empty());
+            ensure!(
+                implies_grants && !has_settings,
+                "invalid {setting} {variable}: no {allow} names https://{host}, and a wildcard carries no secret; \
+                 check the spelling of both, or add {allow} https://{host} to allow every request to it"
+            );
+
+            on_note(Note::ImpliedGrant { setting, host });
+            workload.grants.push(grant::parse(&format!("https://{host}"))?);
+        }
+    }
+
+    workload.secrets.push(secret);
+    Ok(())
+}

@@ -1,0 +1,89 @@
+//! Checks that this host can run a draft, and has the node create it.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use anyhow::Context;
+use nova_images::store::Image;
+use nova_local::client::{Connection, Reply};
+use nova_local::host::{self, MicrovmTools};
+use nova_local::{compat, shares, volume};
+use nova_local_api::{Create, Workload};
+use nova_model::spec::MountSpec;
+use nova_proto::spec::Runtime;
+
+use crate::draft::Draft;
+use crate::node::LocalNode;
+use crate::validate::validate;
+use crate::{emulation, exposure, limits, network};
+
+/// A workload that the node removes if this is dropped before its start, as when the user presses Ctrl-C.
+pub struct NewWorkload {
+    /// The workload as the node has saved it.
+    pub workload: Workload,
+    _connection: Connection,
+}
+
+/// Pulls the image, and has the node create the workload.
+pub fn create(node: &LocalNode, draft: Draft) -> anyhow::Result<NewWorkload> {
+    let Draft { mut workload, secrets, ownership, shared, pull } = draft;
+
+    check_tools(&workload)?;
+    limits::check(node, &workload)?;
+    volume::check_sharing(node.home(), &workload)?;
+    emulation::check(node, &workload)?;
+
+    let image = node.puller().ensure(&shared, &workload.image_name, pull)?;
+    workload.guest.image = Some(image.id.to_string());
+    apply_image(node, &mut workload, &image)?;
+
+    create_host_paths(&workload.guest.mounts)?;
+
+    let mut secret_values = BTreeMap::new();
+    for (credential, value) in secrets {
+        secret_values.insert(credential, str::from_utf8(&value)?.to_owned());
+    }
+
+    let call = Create { workload: Box::new(workload), secret_values, ownership, is_provisional: true };
+    let Reply { output: created, connection } = node.client().call_and_hold(call)?;
+
+    node.forward(created.notes);
+    exposure::warn(node, &created.workload)?;
+    network::warn(node, &created.workload)?;
+    Ok(NewWorkload { workload: created.workload, _connection: connection })
+}
+
+/// Fails if this host lacks the programs, the limits or the virtualization that the workload needs.
+pub fn check_host(node: &LocalNode, workload: &Workload) -> anyhow::Result<()> {
+    check_tools(workload)?;
+    limits::check(node, workload)?;
+    emulation::check(node, workload)
+}
+
+/// Fails if the host lacks a program that the workload needs.
+pub fn check_tools(workload: &Workload) -> anyhow::Result<()> {
+    if workload.runtime() != Runtime::Container {
+        MicrovmTools::find().context("cannot run microVMs (--isolation container is a weaker alternative)")?;
+        if workload.guest.mounts.iter().any(|mount| mount.workspace || mount.shared || mount.shared_path().is_some()) {
+            host::require("virtiofsd")?;
+        }
+    }
+
+    Ok(())
+}
+
+/// Adds the image's `EXPOSE` ports and `VOLUME` mounts. A second call changes nothing.
+pub fn apply_image(node: &LocalNode, workload: &mut Workload, image: &Image) -> anyhow::Result<()> {
+    node.forward(compat::apply_image(workload, image));
+    validate(workload).with_context(|| format!("cannot run {}", workload.image_name))
+}
+
+/// Creates missing host directories as Docker does, with the user's umask. They are not resolved again, since the user
+/// may have approved them.
+pub fn create_host_paths(mounts: &[MountSpec]) -> anyhow::Result<()> {
+    for path in mounts.iter().filter_map(MountSpec::shared_path) {
+        shares::create_missing(Path::new(path)).with_context(|| format!("cannot share {path}"))?;
+    }
+
+    Ok(())
+}

@@ -1,0 +1,57 @@
+//! Validates a workload, and names the flags or Compose keys that are wrong.
+
+use anyhow::bail;
+use nova_local::pod;
+use nova_local_api::Workload;
+use nova_model::spec::{SpecError, Validator};
+
+/// Fields of a pod spec, each with the flag and the Compose key that set it.
+const FIELD_NAMES: &[(&[&str], &str, &str)] = &[
+    (&["guest", "command"], "the command", "command"),
+    (&["guest", "entrypoint"], "--entrypoint", "entrypoint"),
+    (&["guest", "env"], "--env", "environment"),
+    (&["guest", "files"], "files", "secrets or configs"),
+    (&["guest", "extra_hosts"], "--add-host", "extra_hosts"),
+    (&["guest", "healthcheck", "test"], "--health-cmd", "healthcheck.test"),
+    (&["guest", "healthcheck"], "--health-*", "healthcheck"),
+    (&["guest", "hostnames"], "--hostname", "hostname"),
+    (&["guest", "memory_mib"], "--memory", "mem_limit"),
+    (&["guest", "millicpus"], "--cpus", "cpus"),
+    (&["guest", "mounts"], "--volume or --tmpfs", "volumes or tmpfs"),
+    (&["guest", "nested"], "--nested", "nested"),
+    (&["guest", "pids_limit"], "--pids-limit", "pids_limit"),
+    (&["guest", "restart"], "--restart", "restart"),
+    (&["guest", "stop_signal"], "--stop-signal", "stop_signal"),
+    (&["guest", "stop_timeout_s"], "--stop-timeout", "stop_grace_period"),
+    (&["guest", "sysctls"], "--sysctl", "sysctls"),
+    (&["guest", "timeout_s"], "--timeout", "timeout"),
+    (&["guest", "user"], "--user", "user"),
+    (&["guest", "workdir"], "--workdir", "working_dir"),
+    (&["ports"], "--expose", "expose"),
+];
+
+/// Checks the workload as the node agent will, before the image is pulled.
+pub fn validate(workload: &Workload) -> anyhow::Result<()> {
+    let validated = Validator::new(pod::TRUST_DOMAIN).validate(pod::trial_pod(workload));
+    if let Err(error) = validated {
+        bail!(explain(&error, workload));
+    }
+
+    Ok(())
+}
+
+/// Describes the validation errors of `workload` in terms of its flags or Compose keys.
+fn explain(error: &SpecError, workload: &Workload) -> String {
+    let mut lines = Vec::new();
+    for field in error.fields() {
+        let Some((_, flag, key)) = FIELD_NAMES.iter().find(|(path, ..)| field.is_within(path)) else {
+            lines.push(field.to_string());
+            continue;
+        };
+
+        let name = if workload.project.is_some() { key } else { flag };
+        lines.push(format!("{name}: {}; {}", field.cause, field.remedy));
+    }
+
+    lines.join("\n  ")
+}

@@ -1,0 +1,156 @@
+//! Decides whether an image must be fetched, and from which kind of source.
+
+use std::fs::File;
+use std::io::Read;
+
+use anyhow::{Context, bail, ensure};
+use nova_images::store::{Image, ImageStore, NamedImage, normalize};
+use nova_local::home::Home;
+use nova_local::shares::SharedPaths;
+use nova_proto::ids::ImageDigest;
+
+use crate::error::PullError;
+use crate::local::{self, LocalImage, spool_decompressed};
+use crate::login::Login;
+use crate::names::find_by_id;
+use crate::progress::{NoProgress, PullProgress};
+use crate::remote::{self, parse_name};
+
+/// Fetches images with the user's own logins and files, and names them in the store.
+pub struct Puller<'a> {
+    home: &'a Home,
+    start_progress: fn(&str) -> Box<dyn PullProgress>,
+}
+
+/// The condition under which the registry is contacted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum PullPolicy {
+    /// If the store lacks the name.
+    #[default]
+    Missing,
+    /// Even if the store has the name.
+    Always,
+    /// Never. A name that the store lacks is an error.
+    Never,
+}
+
+/// The result of a pull.
+pub struct PulledImage {
+    /// The image in the store.
+    pub image: Image,
+    /// The names that its archive asks for. They have not been applied, since they could replace any image.
+    pub tags: Vec<String>,
+}
+
+impl<'a> Puller<'a> {
+    /// Creates a puller. `start_progress` is called with the name of each image that may have to be fetched.
+    pub fn new(home: &'a Home, start_progress: fn(&str) -> Box<dyn PullProgress>) -> Self {
+        Self { home, start_progress }
+    }
+
+    /// Returns the image from the store, pulling or importing it if necessary. Local sources are always checked for
+    /// changes.
+    pub fn ensure(&self, shared: &SharedPaths, reference: &str, policy: PullPolicy) -> Result<Image, PullError> {
+        match self.fetch(shared, reference, policy) {
+            Ok(pulled) => Ok(pulled.image),
+            Err(error) => Err(PullError::new(self.home, reference, &error)),
+        }
+    }
+
+    /// Like [`Self::ensure`], for a name from an untrusted file. It is never taken for a path or an ID.
+    pub fn ensure_named(&self, name: &str, policy: PullPolicy) -> Result<Image, PullError> {
+        parse_name(name)?;
+
+        match self.fetch_named(name, None, &SharedPaths::default(), policy) {
+            Ok(pulled) => Ok(pulled.image),
+            Err(error) => Err(PullError::new(self.home, name, &error)),
+        }
+    }
+
+    /// Pulls or imports an image, even if the store has its name.
+    pub fn pull(&self, shared: &SharedPaths, reference: &str) -> Result<PulledImage, PullError> {
+        self.fetch(shared, reference, PullPolicy::Always).map_err(|error| PullError::new(self.home, reference, &error))
+    }
+
+    /// Imports the archive in `input`, which may be compressed. `name` stands for it in messages.
+    pub fn load(&self, name: &str, input: impl Read + Send) -> Result<PulledImage, PullError> {
+        self.import_stream(name, input).map_err(|error| PullError::new(self.home, name, &error))
+    }
+
+    fn import_stream(&self, name: &str, input: impl Read + Send) -> anyhow::Result<PulledImage> {
+        let store = self.home.images();
+        let file = spool_decompressed(&store, input)?;
+        ensure!(file.metadata()?.len() > 0, "it is empty; name an image, or pipe an archive into this command");
+
+        let progress = (self.start_progress)(name);
+        let (id, tags) = local::import_archive(&store, file, &*progress)?;
+        Ok(PulledImage { image: find_added(&store, &id)?, tags })
+    }
+
+    fn fetch(&self, shared: &SharedPaths, reference: &str, policy: PullPolicy) -> anyhow::Result<PulledImage> {
+        if let Some(image) = find_by_id(&self.home.images(), reference)? {
+            return Ok(PulledImage { image, tags: Vec::new() });
+        }
+
+        let local = LocalImage::parse(reference, shared)?;
+        self.fetch_named(reference, local, shared, policy)
+    }
+
+    fn fetch_named(
+        &self,
+        reference: &str,
+        local: Option<LocalImage>,
+        shared: &SharedPaths,
+        policy: PullPolicy,
+    ) -> anyhow::Result<PulledImage> {
+        let store = self.home.images();
+        let name = local.as_ref().map_or_else(|| normalize(reference), LocalImage::name);
+        let stamp = local.as_ref().and_then(LocalImage::stamp);
+
+        let known = store.names()?.remove(&name);
+        if policy != PullPolicy::Always
+            && let Some(known) = &known
+            && (local.is_none() || (stamp.is_some() && known.stamp == stamp))
+            && let Some(image) = store.find(known.id.as_str())?
+        {
+            return Ok(PulledImage { image, tags: Vec::new() });
+        }
+
+        let progress = (self.start_progress)(&name);
+        let (id, tags) = match local {
+            Some(local) => local.import(&store, shared, &*progress)?,
+            None if reference.starts_with("sha256:") => bail!("no image has this ID: see `nova images`"),
+            None if policy == PullPolicy::Never => bail!("it is not in the cache, and the pull policy is `never`"),
+            None => (remote::pull(&store, &name, &Login::DockerConfig, &*progress)?, Vec::new()),
+        };
+
+        let named = NamedImage { id, stamp };
+        if known.as_ref() != Some(&named) {
+            store.edit_names(|names| _ = names.insert(name, named.clone()))?;
+        }
+
+        Ok(PulledImage { image: find_added(&store, &named.id)?, tags })
+    }
+}
+
+/// Pulls an image that `login` may read from its registry. Changes no name in the store.
+pub fn pull_from_registry(
+    home: &Home,
+    name: &str,
+    login: &Login,
+    progress: &dyn PullProgress,
+) -> Result<Image, PullError> {
+    let store = home.images();
+    let pulled = remote::pull(&store, name, login, progress).and_then(|id| find_added(&store, &id));
+    pulled.map_err(|error| PullError::new(home, name, &error))
+}
+
+/// Imports an untrusted archive, and ignores its tags. Pass errors through [`describe`](crate::describe).
+pub fn import_untrusted(store: &ImageStore, archive: File) -> anyhow::Result<Image> {
+    let (id, _) = local::import_archive(store, archive, &NoProgress)?;
+    find_added(store, &id)
+}
+
+fn find_added(store: &ImageStore, id: &ImageDigest) -> anyhow::Result<Image> {
+    store.find(id.as_str())?.context("it was removed meanwhile; try again")
+}
