@@ -10,7 +10,7 @@ mod kata;
 mod kvm;
 mod microvm;
 mod outcome;
-pub(crate) mod platform;
+mod platform;
 mod process;
 mod sandbox;
 mod serial;
@@ -19,6 +19,7 @@ mod sys;
 mod trust;
 mod virtiofs;
 mod vm_config;
+mod vm_options;
 
 use std::io::Write;
 use std::os::unix::fs::{OpenOptionsExt, lchown, symlink};
@@ -58,6 +59,7 @@ pub(crate) use serial::{is_relay_ready, wait_for_relay};
 use service::ServiceGuest;
 pub use trust::{EXPORT_DIR, SANDBOX_TRUST_DIR};
 pub use vm_config::{DEFAULT_IMAGE_CPUS, VmConfig, VmSize};
+pub use vm_options::{VmOptions, VsockKind};
 
 /// Timeout for the muxer to create the hybrid socket.
 const MUXER_TIMEOUT: Duration = Duration::from_secs(20);

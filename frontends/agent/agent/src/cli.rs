@@ -1,7 +1,5 @@
 //! The options of the agent, and their command-line form.
 
-mod microvm;
-
 use std::path::PathBuf;
 
 use anyhow::Context;
@@ -10,11 +8,10 @@ use nova_proto::link;
 
 pub use crate::children::ChildOptions;
 pub use crate::controller::ControllerOptions;
-pub use crate::guest::{ImageOptions, KataOptions};
+pub use crate::guest::{ImageOptions, KataOptions, VmOptions, VsockKind};
 pub use crate::net::flows::SwitchOptions;
 use crate::pods::Phase;
 pub use crate::supervisors::SupervisorOptions;
-pub use microvm::{VmOptions, VsockKind};
 
 const DEFAULT_RUN_DIR: &str = "/run/nova-agent";
 const DEFAULT_IP_COOLDOWN_MS: u64 = 5000;

@@ -6,8 +6,8 @@ use anyhow::{Context, bail};
 use clap::{Args, ValueEnum};
 use nova_images::{ImageSpec, Machine, ModuleFormat};
 
-use crate::guest::platform::{IS_X86_64, PLATFORM};
-use crate::guest::{AccelPolicy, MicrovmOptions, VsockBackend};
+use super::platform::{IS_X86_64, PLATFORM};
+use super::{AccelPolicy, MicrovmOptions, VsockBackend};
 use crate::host;
 
 // Programs for guests without an OCI image.
