@@ -56,9 +56,6 @@ pub enum Runtime {
     Microvm,
     /// In namespaces that the node agent creates on the host's kernel.
     Container,
-    /// In a sandbox that the CRI runtime starts and the node agent configures. The node selects it, not the pod.
-    #[serde(skip_deserializing)]
-    Kata,
     /// On the host's kernel, by another program. `runtime_class: external` selects it.
     #[serde(skip_deserializing)]
     External,

@@ -43,7 +43,7 @@ pub(crate) static DEFAULT_OPTIONS: LazyLock<Map<String, Value>> = LazyLock::new(
 
 pub(super) fn launch(c: &mut Checker, spec: &GuestSpec, credentials: &BTreeSet<String>) -> Launch {
     let requested = spec.runtime.unwrap_or_default();
-    if matches!(requested, Runtime::Kata | Runtime::External) {
+    if requested == Runtime::External {
         c.fail("runtime", format!("a pod cannot select the runtime {requested}"), "write one of: microvm, container");
     }
 

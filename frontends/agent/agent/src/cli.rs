@@ -2,13 +2,12 @@
 
 use std::path::PathBuf;
 
-use anyhow::Context;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use nova_proto::link;
 
 pub use crate::children::ChildOptions;
 pub use crate::controller::ControllerOptions;
-pub use crate::guest::{ImageOptions, KataOptions, VmOptions, VsockKind};
+pub use crate::guest::{GuestMode, ImageOptions, KataOptions, VmOptions, VsockKind};
 pub use crate::net::flows::SwitchOptions;
 use crate::pods::Phase;
 pub use crate::supervisors::SupervisorOptions;
@@ -130,20 +129,6 @@ pub struct AgentDir {
     pub run_dir: PathBuf,
 }
 
-/// The guest runtime.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
-pub enum GuestKind {
-    /// QEMU microVMs
-    #[default]
-    Microvm,
-    /// Processes in namespaces, behind the emulated muxer
-    Process,
-    /// Kata VMs started by the container runtime (see `nova-agent sandbox`)
-    Kata,
-    /// Only write `<run dir>/pods/<pod>/guest.json` for an external launcher
-    None,
-}
-
 /// The component that adds routes for workload addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum RouteMode {
@@ -180,7 +165,7 @@ pub struct RunOptions {
     pub hide: Vec<PathBuf>,
     /// Guest runtime
     #[arg(long, value_enum, default_value_t)]
-    pub guests: GuestKind,
+    pub guests: GuestMode,
     /// Root directory of the Unix socket CSI driver
     ///
     /// For example, /run/aether/uds. If unset, containers cannot be reached through their Unix sockets.
@@ -266,7 +251,7 @@ impl RunOptions {
             guest_root: guest_root.into(),
             run_dir: DEFAULT_RUN_DIR.into(),
             hide: Vec::new(),
-            guests: GuestKind::default(),
+            guests: GuestMode::default(),
             uds_root: None,
             guest_bin_dir: None,
             syscalls: None,
@@ -290,14 +275,6 @@ impl RunOptions {
             kata: KataOptions::default(),
             switch: SwitchOptions::default(),
             microvm: VmOptions::default(),
-        }
-    }
-
-    /// Returns the canonical path of the helper program.
-    pub(crate) fn helper(&self) -> anyhow::Result<PathBuf> {
-        match &self.helper {
-            Some(path) => path.canonicalize().with_context(|| format!("failed to locate {}", path.display())),
-            None => std::env::current_exe().context("failed to locate the agent executable"),
         }
     }
 

@@ -50,7 +50,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub use agent::Agent;
 pub use placement::Placement;
 pub use placement::load::load_placements;
-pub use supervisors::{SYSCALL_SUPERVISOR, SupervisorStatus, dedicated_state_dir, shared_name};
+pub use supervisors::{SYSCALL_SUPERVISOR, StartError, SupervisorStatus, dedicated_state_dir, shared_name};
 pub use syscalls::{SyscallError, SyscallIntegration};
 
 /// Locks `mutex`, ignoring poisoning. No update under the agent's locks can panic halfway.

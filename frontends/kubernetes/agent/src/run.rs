@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use nova_agent::Agent;
 use nova_agent::children::IdRange;
-use nova_agent::cli::{ChildOptions, GuestKind, RouteMode, RunOptions, SupervisorOptions};
+use nova_agent::cli::{ChildOptions, GuestMode, RouteMode, RunOptions, SupervisorOptions};
 use nova_kube_api::node_config::NodeConfigStatus;
 use nova_proto::link::HOST_PORT;
 use tokio::sync::watch;
@@ -105,7 +105,7 @@ fn agent_options(options: &Options) -> RunOptions {
 
     RunOptions {
         run_dir: paths::AGENT_RUN.into(),
-        guests: GuestKind::Kata,
+        guests: GuestMode::Kata,
         host_port: vec![HOST_PORT, HOST_PORT + 1],
         // The cluster's CNI allocates the addresses, and nova-cni routes them.
         routes: Some(RouteMode::Managed),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use nova_agent::children::IdRange;
-use nova_agent::cli::{GuestKind, ImageOptions, RunOptions, SupervisorOptions, VmOptions};
+use nova_agent::cli::{GuestMode, ImageOptions, RunOptions, SupervisorOptions, VmOptions};
 use nova_agent::guest::AccelPolicy;
 use nova_launcher::Role;
 use nova_local::home::{Home, create_private_dir, create_supervisor_dir, give_to_supervisors, write_private};
@@ -219,7 +219,7 @@ pub(crate) fn agent_options(home: &Home, allocation: &Allocation) -> anyhow::Res
         helper: Some(host::require("nova-agent")?),
         run_dir: home.join("run"),
         hide: vec![home.dir().to_owned()],
-        guests: GuestKind::Process,
+        guests: GuestMode::Process,
         guest_bin_dir: Some(host::install_dir()?),
         syscalls: Some(home.join("node/syscalls.toml")),
         syscalls_optional: true,
@@ -234,7 +234,7 @@ pub(crate) fn agent_options(home: &Home, allocation: &Allocation) -> anyhow::Res
     options.children.keep = true;
 
     let Ok(MicrovmTools { qemu, vhost_device_vsock, kernel }) = MicrovmTools::find() else { return Ok(options) };
-    options.guests = GuestKind::Microvm;
+    options.guests = GuestMode::Microvm;
     options.microvm = VmOptions {
         qemu,
         vhost_device_vsock: Some(vhost_device_vsock),

@@ -76,7 +76,7 @@ async fn handle_request(request: AdminRequest, agent: &Agent) -> Result<Value, A
             to_json(&wait_for_start(status_rx).await?)
         }
         AdminRequest::Sandbox { pod_uid, sandbox } => {
-            if !agent.node().guests.needs_sandbox() {
+            if !agent.node().guests.uses_sandboxes() {
                 let remedy = "start it with --guests kata";
                 return Err(AdminError::new(ErrorCode::BadInput, "agent does not use Kata sandboxes", remedy));
             }

@@ -2,11 +2,11 @@
 //! sharing a network would allow address takeover.
 
 use crate::children::IdRange;
-use crate::cli::{GuestKind, RunOptions};
+use crate::cli::RunOptions;
 
 /// A combination of options that would weaken isolation or have no effect.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum IsolationError {
+pub enum IsolationError {
     #[error("--vmm-users and --dedicated-users overlap: use disjoint ranges")]
     Overlap,
     #[error("{flag} includes {id}, which is already used by a supervisor: choose another range")]
@@ -52,7 +52,7 @@ pub(crate) fn check(options: &RunOptions) -> Result<(), IsolationError> {
         return Err(IsolationError::JailedUsers);
     }
 
-    if options.children.vmm_users.is_some() && options.guests != GuestKind::Microvm {
+    if options.children.vmm_users.is_some() && !options.guests.starts_vmms() {
         return Err(IsolationError::NotMicrovm);
     }
 

@@ -1,5 +1,6 @@
 //! Startup, main loop and shutdown of the node agent.
 
+mod error;
 mod isolation;
 mod replicas;
 
@@ -11,21 +12,23 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use anyhow::{Context, bail};
 use nix::sys::stat::{Mode, umask};
 use nova_daemon::file_watch::{self, FileWatcher};
 use nova_daemon::watchdog;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
 
+pub use self::error::RunError;
+pub use self::isolation::IsolationError;
 use self::replicas::ReplicaSource;
+pub use self::replicas::WorkloadTableError;
 use crate::agent::Agent;
 use crate::children::{ChildRegistry, RecordStore};
-use crate::cli::{GuestKind, RouteMode, RunOptions};
+use crate::cli::{RouteMode, RunOptions, SupervisorOptions};
 use crate::control::server;
 use crate::control::table::EndpointTable;
 use crate::guest::config::LinkPorts;
-use crate::guest::{GuestDriver, ImageHost, JailedTools, Microvm, ProcessGuests};
+use crate::guest::{DriverOptions, GuestDrivers, ImageHost, JailedTools, ProcessGuests};
 use crate::history::{History, now_ms};
 use crate::host::{dirs, sockets};
 use crate::net::flows::FlowManager;
@@ -38,9 +41,6 @@ use crate::supervisors::{self, DedicatedSupervisors, SupervisorLauncher, Supervi
 use crate::syscalls::SyscallIntegration;
 use crate::{admin, capability, controller};
 
-/// The store of supervisor records, and the records left in it by a previous agent.
-type SupervisorState = (RecordStore<SupervisorRecord>, BTreeMap<String, SupervisorRecord>);
-
 /// Interval at which the progress of a stop request is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Time allowed at shutdown for supervisors to apply the last removals.
@@ -48,8 +48,24 @@ const LAST_UPDATE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time allowed at shutdown for the admin server, which polls the pods, to answer a stop request.
 const SHUTDOWN_LINGER: Duration = Duration::from_millis(50);
 
+/// The store of supervisor records, and the records left in it by a previous agent.
+struct SupervisorState {
+    records: RecordStore<SupervisorRecord>,
+    previous: BTreeMap<String, SupervisorRecord>,
+}
+
+/// A node that has adopted its guests, but accepts no connections yet.
+struct StartedNode {
+    node: Arc<Node>,
+    /// The pods of the previous agent.
+    previous: Vec<DesiredState>,
+    /// The contents of the placements file, if there is one.
+    placements: Option<Vec<Placement>>,
+    watcher: FileWatcher,
+}
+
 /// Runs the agent until it is stopped. If startup fails, anything already started is cleaned up.
-pub async fn run(options: RunOptions) -> anyhow::Result<()> {
+pub async fn run(options: RunOptions) -> Result<(), RunError> {
     run_with(options, async |_| Ok(JoinSet::new())).await
 }
 
@@ -57,72 +73,80 @@ pub async fn run(options: RunOptions) -> anyhow::Result<()> {
 ///
 /// `source` is called once the previous agent's pods have been adopted, and before shared supervisors can connect. The
 /// tasks that it returns run until the agent stops. Pods stay as they are until it calls [`pods::Pods::reconcile`].
-pub async fn run_with(
+pub async fn run_with<E: From<RunError>>(
     mut options: RunOptions,
-    source: impl AsyncFnOnce(&Arc<Agent>) -> anyhow::Result<JoinSet<Infallible>>,
-) -> anyhow::Result<()> {
-    options.make_absolute()?;
+    source: impl AsyncFnOnce(&Arc<Agent>) -> Result<JoinSet<Infallible>, E>,
+) -> Result<(), E> {
+    let (_lock, started) = start(&mut options).await?;
+
+    let result = serve(&options, started, source).await;
+    clean_up(&options);
+    result
+}
+
+/// Builds the node and adopts the previous agent's guests. Also returns the lock on the run directory.
+async fn start(options: &mut RunOptions) -> Result<(fs::File, StartedNode), RunError> {
+    options.make_absolute().map_err(RunError::Paths)?;
     options.supervisors.resolve_trust_domain();
-    isolation::check(&options)?;
+    isolation::check(options)?;
 
     // Restrict sockets created by children to owner and group. The setgid directory assigns the supervisor's group.
     umask(Mode::from_bits_truncate(0o007));
-    nova_daemon::process::check_files_on_hangup()?;
+    nova_daemon::process::check_files_on_hangup().map_err(RunError::Signals)?;
 
     // Each process of a guest takes a descriptor.
-    nova_daemon::privileges::raise_file_limit().context("failed to raise the open file limit")?;
+    nova_daemon::privileges::raise_file_limit().map_err(RunError::FileLimit)?;
 
     // Start watching before the first read, so that no change is missed.
     let mut watcher = FileWatcher::default();
     watcher.next(|| file_watch::versions(options.placements.clone())).await;
     let placements = match &options.placements {
-        Some(path) => Some(initial_placements(path, &options)?),
+        Some(path) => Some(initial_placements(path, options)?),
         None => None,
     };
 
-    let _lock = create_dirs(&options)?;
-    let (children, previous) = ChildRegistry::open(&options.run_dir, &options.children, options.helper()?)
-        .context("failed to read the previous agent's state")?;
-    let supervisors: SupervisorState =
-        RecordStore::open(&options.run_dir.join("state/supervisors"), options.children.keep)?;
+    let lock = create_dirs(options)?;
+    let (children, previous) = ChildRegistry::open(&options.run_dir, &options.children, helper_program(options)?)
+        .map_err(RunError::PreviousState)?;
+    let (records, orphans) = RecordStore::open(&options.run_dir.join("state/supervisors"), options.children.keep)
+        .map_err(RunError::PreviousState)?;
+    let supervisors = SupervisorState { records, previous: orphans };
 
     let placed_ips = placements.iter().flatten().map(|placement| placement.endpoint.ip);
-    let networks = supervisors::adoptable_networks(&supervisors.1, options.switch.dedicated_ip);
+    let networks = supervisors::adoptable_networks(&supervisors.previous, options.switch.dedicated_ip);
     let retained_ips = placed_ips.chain(pods::adoptable_addresses(&previous)).chain(networks).collect();
     let flows = FlowManager::open(&options.switch, options.supervisor_netns.as_deref(), &retained_ips).await?;
     let flows = flows.map(Arc::new);
 
-    let node = Arc::new(build_node(&options, children, supervisors, flows)?);
+    let node = Arc::new(build_node(options, children, supervisors, flows)?);
     let previous = node.adopt_all(previous).await;
 
-    let result = serve(&options, node, previous, placements, watcher, source).await;
-    clean_up(&options);
-    result
+    Ok((lock, StartedNode { node, previous, placements, watcher }))
 }
 
-fn initial_placements(path: &Path, options: &RunOptions) -> anyhow::Result<Vec<Placement>> {
+fn initial_placements(path: &Path, options: &RunOptions) -> Result<Vec<Placement>, RunError> {
     load_placements(path, options.node.as_deref(), options.supervisors.trust_domain.as_deref()).map_err(|report| {
         print_diagnostics(&report, "nothing was started");
-        anyhow::anyhow!("found {} error(s) in {}", report.problems.len(), path.display())
+        RunError::InvalidPlacements { count: report.problems.len(), path: path.to_owned() }
     })
 }
 
-async fn serve(
+async fn serve<E: From<RunError>>(
     options: &RunOptions,
-    node: Arc<Node>,
-    previous: Vec<DesiredState>,
-    placements: Option<Vec<Placement>>,
-    watcher: FileWatcher,
-    source: impl AsyncFnOnce(&Arc<Agent>) -> anyhow::Result<JoinSet<Infallible>>,
-) -> anyhow::Result<()> {
-    let replicas = ReplicaSource::open(options, &node.table).await?;
+    started: StartedNode,
+    source: impl AsyncFnOnce(&Arc<Agent>) -> Result<JoinSet<Infallible>, E>,
+) -> Result<(), E> {
+    let StartedNode { node, previous, placements, watcher } = started;
+    let replicas = ReplicaSource::open(options, &node.table).await.map_err(RunError::WorkloadTable)?;
     let own_uid = nix::unistd::geteuid().as_raw();
     let mut uids = options.supervisor_uid.clone();
     uids.push(own_uid);
 
-    let listener = sockets::listen(&options.control_socket, 0o660, options.supervisor_gid)?;
-    let admin_listener = sockets::listen(&options.run_dir.join(admin::SOCKET_NAME), 0o600, None)?;
-    let mut signals = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
+    let listener = sockets::listen(&options.control_socket, 0o660, options.supervisor_gid).map_err(RunError::Socket)?;
+    let admin_listener =
+        sockets::listen(&options.run_dir.join(admin::SOCKET_NAME), 0o600, None).map_err(RunError::Socket)?;
+    let mut terminate = signal(SignalKind::terminate()).map_err(RunError::Signals)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(RunError::Signals)?;
 
     node.supervisors.start_shared();
     node.supervisors.stop_orphans().await;
@@ -149,8 +173,8 @@ async fn serve(
     watchdog::notify_ready();
 
     tokio::select! {
-        () = wait_for_stop(&agent, &mut signals) => {}
-        Some(Err(error)) = source_tasks.join_next() => return Err(error).context("the source of placements failed"),
+        () = wait_for_stop(&agent, &mut terminate, &mut interrupt) => {}
+        Some(Err(error)) = source_tasks.join_next() => return Err(RunError::Source(error).into()),
     }
 
     watchdog::notify_stopping();
@@ -219,7 +243,7 @@ async fn reload_on_change(
 }
 
 /// Returns on a signal, or once all pods have drained after a stop request.
-async fn wait_for_stop(agent: &Agent, [terminate, interrupt]: &mut [tokio::signal::unix::Signal; 2]) {
+async fn wait_for_stop(agent: &Agent, terminate: &mut Signal, interrupt: &mut Signal) {
     let drained = async {
         agent.shutdown_requested().await;
         while !agent.pods().is_empty() {
@@ -239,7 +263,7 @@ fn build_node(
     children: ChildRegistry,
     supervisors: SupervisorState,
     flows: Option<Arc<FlowManager>>,
-) -> anyhow::Result<Node> {
+) -> Result<Node, RunError> {
     // If guests survive a restart, keep the syscall supervisor's existing state so that it never sees them disappear.
     let syscalls = match &options.syscalls {
         Some(config) if options.children.keep => Some(SyscallIntegration::open(config, options.syscalls_optional)?),
@@ -248,25 +272,29 @@ fn build_node(
     };
 
     let table = Arc::new(EndpointTable::new(now_ms()));
-    let self_exe = options.helper()?;
+    let self_exe = helper_program(options)?;
     let bin_dir = options.guest_bin_dir.clone().unwrap_or_else(|| self_exe.with_file_name(""));
     let process = ProcessGuests { self_exe, bin_dir, hide: options.hidden_dirs() };
 
     let supervisors = build_supervisors(options, supervisors, &table, flows.as_ref())?;
-    let guests = build_guests(options, process.clone())?;
+    let tools = JailedTools { launcher: process.self_exe.clone() };
+    let guests = GuestDrivers::prepare(DriverOptions {
+        mode: options.guests,
+        process,
+        microvm: &options.microvm,
+        kata: &options.kata,
+        run_dir: &options.run_dir,
+        runs_images: options.images.state_dir.is_some(),
+        supervises_syscalls: options.syscalls.is_some(),
+    })?;
     let images = match &options.images.state_dir {
-        Some(dir) => {
-            let tools = JailedTools { launcher: process.self_exe.clone() };
-            let containers = GuestDriver::Process(process);
-            Some(ImageHost::open(dir, &options.images, containers, tools, options.private_dirs())?)
-        }
+        Some(dir) => Some(ImageHost::open(dir, &options.images, tools, options.private_dirs())?),
         None => None,
     };
 
     let routes = build_routes(options);
     let cooldown = Duration::from_millis(options.ip_cooldown_ms);
-    let ipam =
-        Ipam::open(cooldown, &options.run_dir.join("state/addresses")).context("failed to read IP cooldown state")?;
+    let ipam = Ipam::open(cooldown, &options.run_dir.join("state/addresses")).map_err(RunError::Cooldowns)?;
 
     Ok(Node {
         supervisors,
@@ -304,10 +332,11 @@ fn build_routes(options: &RunOptions) -> Routes {
 
 fn build_supervisors(
     options: &RunOptions,
-    (records, previous): SupervisorState,
+    state: SupervisorState,
     table: &Arc<EndpointTable>,
     flows: Option<&Arc<FlowManager>>,
-) -> anyhow::Result<Supervisors> {
+) -> Result<Supervisors, RunError> {
+    let SupervisorState { records, previous } = state;
     let config = &options.supervisors;
     let dedicated = match (&config.dedicated_config, &config.dedicated_dir) {
         (Some(template), Some(dir)) => Some(DedicatedSupervisors {
@@ -328,8 +357,8 @@ fn build_supervisors(
     };
 
     let launcher = SupervisorLauncher {
-        self_exe: options.helper()?,
-        program: config.program()?,
+        self_exe: helper_program(options)?,
+        program: supervisor_program(config)?,
         namespace: options.supervisor_netns.clone(),
         run_dir: options.run_dir.clone(),
         is_jailed: config.jail_supervisors,
@@ -340,48 +369,40 @@ fn build_supervisors(
     Ok(Supervisors::new(launcher, config.supervisor.clone(), config.syscall_supervisor.clone(), dedicated, previous))
 }
 
-fn build_guests(options: &RunOptions, process: ProcessGuests) -> anyhow::Result<GuestDriver> {
-    Ok(match options.guests {
-        GuestKind::None => GuestDriver::None,
-        GuestKind::Kata => GuestDriver::Kata(options.kata.build(process)?),
-        GuestKind::Process => {
-            require_guest_program(&process.bin_dir, "nova-init")?;
-            require_guest_program(&process.bin_dir, "nova-relay")?;
-            if options.syscalls.is_some() {
-                require_guest_program(&process.bin_dir, "nova-shim")?;
-            }
-            GuestDriver::Process(process)
-        }
-        GuestKind::Microvm => {
-            let image = options.microvm.image(process.bin_dir)?;
-            let backend = options.microvm.backend(process.self_exe)?;
-            let runs_images = options.images.state_dir.is_some();
-            let microvm = Microvm::prepare(backend, image, &options.run_dir, runs_images)?;
-            GuestDriver::Microvm(Box::new(microvm))
-        }
-    })
+/// Returns the canonical path of the helper program.
+fn helper_program(options: &RunOptions) -> Result<PathBuf, RunError> {
+    match &options.helper {
+        Some(path) => path.canonicalize().map_err(|error| RunError::Helper(path.clone(), error)),
+        None => std::env::current_exe().map_err(RunError::CurrentExe),
+    }
 }
 
-fn require_guest_program(bin_dir: &Path, name: &str) -> anyhow::Result<()> {
-    let path = bin_dir.join(name);
-    if !path.exists() {
-        bail!("{} is missing: build the guest programs, or set --guest-bin-dir", path.display());
+/// Returns the path of the supervisor binary, which must exist if the agent has supervisors to start.
+fn supervisor_program(options: &SupervisorOptions) -> Result<PathBuf, RunError> {
+    let program = match &options.supervisor_program {
+        Some(path) => path.clone(),
+        None => std::env::current_exe().map_err(RunError::CurrentExe)?.with_file_name("nova-supervisor"),
+    };
+
+    let is_needed = !options.supervisor.is_empty() || options.dedicated_config.is_some();
+    if is_needed && !program.exists() {
+        return Err(RunError::MissingSupervisor(program));
     }
-    Ok(())
+    Ok(program)
 }
 
 /// Creates the run directory and guest root, and locks the run directory. The lock is released when the process exits.
-fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
+fn create_dirs(options: &RunOptions) -> Result<fs::File, RunError> {
     let run = &options.run_dir;
     if fs::metadata(run).is_ok_and(|meta| meta.uid() != nix::unistd::geteuid().as_raw()) {
-        bail!("{} is owned by another user: set --run-dir to a directory that you own", run.display());
+        return Err(RunError::ForeignRunDir(run.clone()));
     }
 
     create_dir(run, 0o700, None, None)?;
 
-    let lock = fs::File::create(run.join("lock")).context("failed to create the lock file")?;
+    let lock = fs::File::create(run.join("lock")).map_err(RunError::LockFile)?;
     if lock.try_lock().is_err() {
-        bail!("another nova-agent is running in {}: stop it with `nova-agent stop --run-dir {0}`", run.display());
+        return Err(RunError::AlreadyRunning(run.clone()));
     }
 
     // Dedicated supervisors share no group, so let others traverse the root. Each can open only its own pods' directories.
@@ -409,8 +430,8 @@ fn create_dirs(options: &RunOptions) -> anyhow::Result<fs::File> {
     Ok(lock)
 }
 
-fn create_dir(path: &Path, mode: u32, uid: Option<u32>, gid: Option<u32>) -> anyhow::Result<()> {
-    dirs::create(path, mode, uid, gid).with_context(|| format!("failed to create {}", path.display()))
+fn create_dir(path: &Path, mode: u32, uid: Option<u32>, gid: Option<u32>) -> Result<(), RunError> {
+    dirs::create(path, mode, uid, gid).map_err(|error| RunError::CreateDir(path.to_owned(), error))
 }
 
 /// Removes this run's sockets and temporary files. Keeps pod logs for debugging, and the state that the next agent

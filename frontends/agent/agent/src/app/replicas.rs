@@ -4,14 +4,22 @@ use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::Context;
-use nova_daemon::file_watch::{self, FileWatcher};
-use nova_daemon::report::decode_utf8;
+use nova_daemon::file_watch::{self, FileWatcher, ReadError};
+use nova_daemon::report::{Report, decode_utf8};
 use nova_model::yaml::MAX_FILE_BYTES;
 use nova_model::{DEV_TRUST_DOMAIN, Replicas};
 
 use crate::cli::RunOptions;
 use crate::control::table::EndpointTable;
+
+/// An error loading the workload table.
+#[derive(Debug, thiserror::Error)]
+pub enum WorkloadTableError {
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    #[error(transparent)]
+    Invalid(#[from] Report),
+}
 
 /// The watched workload table: `--workloads`, or else the placements file.
 pub(crate) struct ReplicaSource {
@@ -27,7 +35,10 @@ impl ReplicaSource {
     /// Publishes the current addresses. Call this before accepting supervisors, whose addresses a snapshot replaces.
     ///
     /// Returns `None` if there is no table, or no node name to tell other nodes' rows apart.
-    pub(crate) async fn open(options: &RunOptions, table: &Arc<EndpointTable>) -> anyhow::Result<Option<Self>> {
+    pub(crate) async fn open(
+        options: &RunOptions,
+        table: &Arc<EndpointTable>,
+    ) -> Result<Option<Self>, WorkloadTableError> {
         let Some(path) = options.workloads.clone().or_else(|| options.placements.clone()) else { return Ok(None) };
         let Some(node) = options.node.clone() else { return Ok(None) };
 
@@ -40,7 +51,7 @@ impl ReplicaSource {
             watcher: FileWatcher::default(),
             assigned: Replicas::new(),
         };
-        source.publish_next().await.context("failed to load the workload table")?;
+        source.publish_next().await?;
         Ok(Some(source))
     }
 
@@ -53,7 +64,7 @@ impl ReplicaSource {
         }
     }
 
-    async fn publish_next(&mut self) -> anyhow::Result<()> {
+    async fn publish_next(&mut self) -> Result<(), WorkloadTableError> {
         self.watcher.next(|| file_watch::versions([self.path.clone()])).await;
         let bytes = file_watch::read(&self.path, MAX_FILE_BYTES as u64)?;
 
@@ -61,7 +72,9 @@ impl ReplicaSource {
         let text = decode_utf8(&file, &bytes)?;
         let (rows, report) = nova_model::parse_all(&file, text, &self.trust_domain);
         if let Some(first) = report.problems.first() {
-            anyhow::ensure!(!rows.endpoints.is_empty(), "{report}");
+            if rows.endpoints.is_empty() {
+                return Err(report.into());
+            }
             tracing::warn!(count = report.problems.len(), %first, "skipped invalid rows of the workload table");
         }
 

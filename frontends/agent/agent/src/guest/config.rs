@@ -124,7 +124,7 @@ fn relay_settings(boot: &BootSpec<'_>, env: &GuestEnvironment) -> Result<RelaySe
     let ingress: Vec<_> = placement.ingress_targets().into_iter().map(ingress_target).collect();
 
     // A Kubernetes pod's apps are given no proxy variables.
-    let is_pod = placement.sandbox.is_some();
+    let is_pod = boot.kind.is_kubernetes_pod();
     let proxy_port = if is_pod {
         (CONTAINER_PROXY_PORT..u16::MAX)
             .find(|port| !ingress.contains(&IngressTarget::Tcp(*port)))
@@ -148,7 +148,7 @@ fn relay_settings(boot: &BootSpec<'_>, env: &GuestEnvironment) -> Result<RelaySe
         dependencies: dependencies(placement)?,
         max_connections: env.capacity.relay_connections(placement).unwrap_or(DEFAULT_MAX_CONNECTIONS),
         capture: is_pod,
-        real_addresses: is_pod,
+        real_addresses: boot.kind.has_real_addresses(),
     })
 }
 

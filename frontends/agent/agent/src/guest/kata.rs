@@ -15,7 +15,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use anyhow::Context;
 use clap::Args;
 use nova_daemon::error_chain;
 use nova_kata::shim::{DEFAULT_SHIM_DIRS, GuestLocation, ShimError, locate};
@@ -26,12 +25,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::capacity::{LinkCapacity, check_capped_link};
 use super::config::GuestEnvironment;
-use super::sandbox::{create_export_dir, start_runc};
 use super::service::ServiceGuest;
-use super::trust::TrustMirror;
-use super::{BootSpec, Guest, GuestError, PodDirs, ProcessGuests, io_error};
+use super::{BootSpec, DriverError, Guest, GuestError, io_error};
 use crate::children::ManagedProcess;
-use crate::placement::{Placement, Sandbox, SandboxKind};
 
 /// Time allowed for the shim to finish creating a sandbox.
 const SANDBOX_TIMEOUT: Duration = Duration::from_secs(20);
@@ -52,17 +48,13 @@ pub struct KataOptions {
 }
 
 impl KataOptions {
-    /// Builds the Kata backend, loading the settings file if one is configured. `programs` run in runc sandboxes.
-    pub fn build(&self, programs: ProcessGuests) -> anyhow::Result<KataGuests> {
+    /// Builds the Kata backend, loading the settings file if one is configured.
+    pub(super) fn build(&self) -> Result<KataGuests, DriverError> {
         let settings = match &self.kata_settings {
-            Some(path) => {
-                let context = || format!("{} must be a JSON object of settings; see --kata-settings", path.display());
-                let text = fs::read(path).with_context(context)?;
-                serde_json::from_slice(&text).with_context(context)?
-            }
+            Some(path) => read_settings(path).map_err(|error| DriverError::KataSettings(path.clone(), error))?,
             None => Map::new(),
         };
-        Ok(KataGuests { dirs: self.kata_shims.clone(), settings, programs })
+        Ok(KataGuests { dirs: self.kata_shims.clone(), settings })
     }
 }
 
@@ -74,27 +66,15 @@ impl Default for KataOptions {
 
 /// Guest backend that locates and configures Kata sandboxes.
 #[derive(Debug, Clone)]
-pub struct KataGuests {
+pub(crate) struct KataGuests {
     dirs: Vec<PathBuf>,
     settings: Map<String, Value>,
-    programs: ProcessGuests,
 }
 
 impl KataGuests {
     /// Locates the VM of the pod's sandbox and prepares its configuration.
     pub(super) async fn start(&self, boot: &BootSpec<'_>) -> Result<Guest, GuestError> {
-        let Some(id) = boot.sandbox else {
-            let message = "pod has no sandbox: run `nova-agent sandbox` once the sandbox is running";
-            return Err(GuestError::Program(message.to_owned()));
-        };
-
-        if let Some(Sandbox { kind, .. }) = &boot.placement.sandbox {
-            create_export_dir(boot)?;
-            if let SandboxKind::Runc { netns, cgroup_parent } = kind {
-                return start_runc(&self.programs, boot, id, netns, cgroup_parent).await;
-            }
-        }
-
+        let id = boot.require_sandbox()?;
         let deadline = Instant::now() + SANDBOX_TIMEOUT;
         let address = loop {
             match locate(&self.dirs, id).await {
@@ -114,9 +94,7 @@ impl KataGuests {
 
         let guest_env = guest_env(&address);
         let service = ServiceGuest::new(id, address).with_config(boot, guest_env, &self.settings)?;
-        let mut guest = Guest { children: Vec::new(), sandbox: Some(service) };
-        self.attach(&mut guest, boot.dirs, boot.placement);
-        Ok(guest)
+        Ok(Guest { children: Vec::new(), sandbox: Some(service) })
     }
 
     /// Adopts a sandbox configured by a previous agent process.
@@ -125,19 +103,14 @@ impl KataGuests {
         Ok(Guest { children: Vec::new(), sandbox: Some(ServiceGuest::new(id, address)) })
     }
 
-    /// Gives a new or adopted VM of a Kubernetes pod its trust mirror, and watches the shim of any other VM.
-    pub(super) fn attach(&self, guest: &mut Guest, dirs: &PodDirs, placement: &Placement) {
-        let Some(service) = &mut guest.sandbox else { return };
-        if placement.sandbox.is_some() {
-            // Such a placement is withdrawn when its VMM exits.
-            service.trust = Some(TrustMirror::new(service.address.clone(), dirs));
-            return;
-        }
+    /// Makes a new or adopted guest end when its shim does.
+    pub(super) fn watch_shim(&self, guest: &mut Guest) {
+        let Some(service) = &guest.sandbox else { return };
 
         let kata = self.clone();
         let sandbox = service.id.clone();
         let monitor = |stop| async move { kata.watch(&sandbox, stop).await };
-        // The agent owns no process here. The guest ends when its shim does.
+        // The agent owns no process here.
         let machine = ManagedProcess::with_monitor("sandbox", 0, Path::new("the container runtime's log"), monitor);
         guest.children.push(machine);
     }
@@ -154,6 +127,11 @@ impl KataGuests {
 
         "shim is not responding".to_owned()
     }
+}
+
+fn read_settings(path: &Path) -> io::Result<Map<String, Value>> {
+    let text = fs::read(path)?;
+    Ok(serde_json::from_slice(&text)?)
 }
 
 fn guest_env(address: &GuestLocation) -> GuestEnvironment {

@@ -48,7 +48,7 @@ const READY_TIMEOUT_S: u32 = 300;
 
 /// The vsock implementation used by microVMs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum VsockBackend {
+pub(crate) enum VsockBackend {
     /// One `vhost-device-vsock` process per guest. Supervisors identify guests by socket.
     Device(PathBuf),
     /// The host kernel. Supervisors identify guests by CID.
@@ -57,7 +57,7 @@ pub enum VsockBackend {
 
 /// Host programs and settings for microVM guests.
 #[derive(Debug, Clone)]
-pub struct MicrovmOptions {
+pub(crate) struct MicrovmOptions {
     /// Path of the agent binary, which acts as the launcher.
     pub self_exe: PathBuf,
     /// Path of QEMU for the host's architecture.
@@ -70,7 +70,7 @@ pub struct MicrovmOptions {
 
 /// The microVM backend. All guests on a node share one kernel.
 #[derive(Debug)]
-pub struct Microvm {
+pub(crate) struct Microvm {
     options: MicrovmOptions,
     image: ImageSpec,
     /// The initramfs of bare apps.
@@ -97,7 +97,7 @@ impl Microvm {
     ///
     /// # Errors
     /// Fails if a required program or image component is missing.
-    pub fn prepare(
+    pub(crate) fn prepare(
         mut options: MicrovmOptions,
         image: ImageSpec,
         run_dir: &Path,

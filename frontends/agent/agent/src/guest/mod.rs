@@ -1,12 +1,16 @@
 //! Starts and stops the guests that pods run in.
+//!
+//! [`GuestDrivers`] resolves each placement to one `GuestKind`, and only this module branches on it.
 
 mod accel;
 mod boot_queue;
 mod boot_socket;
 mod capacity;
 pub(crate) mod config;
+mod drivers;
 mod image;
 mod kata;
+mod kind;
 mod kvm;
 mod microvm;
 mod outcome;
@@ -30,10 +34,8 @@ use std::{fs, io};
 use nova_images::ImageError;
 use nova_kata::shim::{GuestLocation, ShimError};
 use nova_launcher::{Jail, Launch, Role};
-use nova_model::Backend;
-use nova_proto::spec::Runtime;
 
-use crate::children::{ChildRegistry, ManagedProcess, PodRecord, ProcessRecord};
+use crate::children::{ChildRegistry, ManagedProcess, ProcessRecord};
 use crate::console::{self, GuestAddress, MonitorConfig, TimeLimit};
 use crate::host::dirs;
 use crate::host::path_watch::PathWatch;
@@ -41,22 +43,23 @@ use crate::placement::Placement;
 pub use crate::placement::{Sandbox, SandboxKind};
 pub(crate) use accel::AccelSelector;
 pub use accel::{Accel, AccelPolicy};
-use boot_socket::BootSocket;
 pub use capacity::CappedLinkError;
-use capacity::LinkCapacity;
-use config::{GuestEnvironment, LinkPorts};
+use config::LinkPorts;
+pub(crate) use drivers::DriverOptions;
+pub use drivers::{GuestDrivers, GuestMode};
 pub(crate) use image::VolumeClaim;
 pub use image::{
     Container, DEFAULT_PIDS_LIMIT, ImageHost, ImageOptions, JailedTools, UnenforceableLimitError, resource_limits,
     sharing_remedy, workspace_tree,
 };
-pub use kata::{KataGuests, KataOptions};
+pub use kata::KataOptions;
+pub(crate) use kind::GuestKind;
 pub use kvm::{KvmError, check_kvm};
-pub use microvm::{Microvm, MicrovmOptions, VsockBackend};
 pub use outcome::Outcome;
-pub use process::ProcessGuests;
+pub(crate) use process::ProcessGuests;
 pub(crate) use serial::{is_relay_ready, wait_for_relay};
 use service::ServiceGuest;
+use trust::TrustMirror;
 pub use trust::{EXPORT_DIR, SANDBOX_TRUST_DIR};
 pub use vm_config::{DEFAULT_IMAGE_CPUS, VmConfig, VmSize};
 pub use vm_options::{VmOptions, VsockKind};
@@ -75,6 +78,30 @@ const SERIAL_LOG: &str = "serial.log";
 const MONITOR_EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time allowed for a dying VMM to be reaped after its helpers have noticed.
 const CAUSE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// An error preparing the node's guest drivers.
+#[derive(Debug, thiserror::Error)]
+pub enum DriverError {
+    #[error("{0} is missing: build the guest programs, or set --guest-bin-dir")]
+    MissingGuestProgram(PathBuf),
+    #[error("{0} must be a JSON object of settings; see --kata-settings")]
+    KataSettings(PathBuf, #[source] io::Error),
+    #[error("only x86-64 has the q35 machine: use --machine microvm")]
+    UnsupportedMachine,
+    #[error("failed to locate the agent executable")]
+    CurrentExe(#[source] io::Error),
+    #[error("no guest kernel is installed: reinstall nova, or pass --kernel")]
+    NoKernel,
+    #[error("failed to determine the version of {0}: set --modules")]
+    KernelVersion(PathBuf),
+    #[error(
+        "vhost-device-vsock not found: run `cargo install vhost-device-vsock --version 0.3.0 --locked`, \
+         or set --vhost-device-vsock"
+    )]
+    NoVsockDevice,
+    #[error(transparent)]
+    Microvm(#[from] GuestError),
+}
 
 /// An error starting a guest.
 #[derive(Debug, thiserror::Error)]
@@ -181,21 +208,10 @@ impl PodDirs {
     }
 }
 
-/// The driver that starts guests.
-#[derive(Debug)]
-pub enum GuestDriver {
-    /// Only writes `guest.json`, for an externally started guest.
-    None,
-    /// A process tree in its own namespaces, behind the emulated muxer.
-    Process(ProcessGuests),
-    Microvm(Box<Microvm>),
-    /// A sandbox created by the container runtime: a Kata Containers VM, unless the placement names a runc sandbox.
-    Kata(KataGuests),
-}
-
 /// The parameters of one boot of a pod.
 #[derive(Debug)]
-pub struct BootSpec<'a> {
+pub(crate) struct BootSpec<'a> {
+    pub kind: GuestKind<'a>,
     pub placement: &'a Placement,
     /// Boot token, newly generated for this boot.
     pub token: [u8; 16],
@@ -215,6 +231,20 @@ pub struct BootSpec<'a> {
 }
 
 impl BootSpec<'_> {
+    /// Starts the guest, leaving nothing running on failure.
+    ///
+    /// A microVM's hybrid socket appears once it has booted.
+    pub(crate) async fn start(&self) -> Result<Guest, GuestError> {
+        let pod = self.placement.pod_uid();
+        tracing::debug!(pod, kind = self.kind.name(), user = self.vmm_user, cid = self.cid, "starting guest");
+        self.kind.start(self).await
+    }
+
+    fn require_sandbox(&self) -> Result<&str, GuestError> {
+        let message = "pod has no sandbox: run `nova-agent sandbox` once the sandbox is running";
+        self.sandbox.ok_or_else(|| GuestError::Program(message.to_owned()))
+    }
+
     fn require_command(&self) -> Result<(), GuestError> {
         if self.placement.guest.command.is_empty() && self.container.is_none() {
             let message = "guest.command is empty: specify the program to run in the guest";
@@ -241,7 +271,7 @@ impl BootSpec<'_> {
             console_token: config.console_token,
             dir: dir.clone(),
             wait_for_attach: *wait_for_attach,
-            has_clock: self.placement.guest.runtime == Runtime::Microvm,
+            has_clock: matches!(self.kind, GuestKind::Microvm(_)),
             tty: config.process.tty,
             stdin: config.process.stdin,
             time_limit: config.options.timeout_s.map(|seconds| TimeLimit {
@@ -319,138 +349,6 @@ pub struct Guest {
     sandbox: Option<ServiceGuest>,
 }
 
-impl GuestDriver {
-    /// Starts the guest for `boot`, leaving nothing running on failure.
-    ///
-    /// A microVM's hybrid socket appears once it has booted.
-    pub async fn start(&self, boot: &BootSpec<'_>) -> Result<Guest, GuestError> {
-        let is_external = boot.placement.guest.runtime == Runtime::External;
-        match self {
-            Self::Process(process) if !is_external => process.start(boot).await,
-            Self::Microvm(microvm) if !is_external => microvm.start(boot).await,
-            Self::Kata(kata) if !is_external => kata.start(boot).await,
-            // The relay supports only IPv4, so this pod can only serve on a Unix socket.
-            _ if boot.placement.endpoint.ip.is_ipv6() => Ok(Guest::default()),
-            // The pod runs externally, and its relay needs only `guest.json`.
-            _ => {
-                let env = GuestEnvironment { capacity: LinkCapacity::Capped, ..ProcessGuests::guest_env("/nova/link") };
-                process::write_config(boot, env)?;
-                Ok(Guest::default())
-            }
-        }
-    }
-
-    /// Checks that the driver can run the pod's image, if it has one.
-    pub(crate) fn check_image(&self, placement: &Placement) -> Result<(), GuestError> {
-        if placement.guest.image.is_none() {
-            return Ok(());
-        }
-
-        let message = match (self, placement.guest.runtime) {
-            (Self::Microvm(_), Runtime::Microvm) | (Self::Process(_), Runtime::Container) => return Ok(()),
-            (Self::Process(_), _) => "this node has no microVMs: use --guests microvm, or set runtime: container",
-            _ => "guest.image needs an agent that starts guests: use --guests microvm",
-        };
-        Err(GuestError::Placement(message.to_owned()))
-    }
-
-    /// Returns the runtime that the pod gets on this node.
-    pub(crate) fn runtime(&self, placement: &Placement) -> Runtime {
-        match (self, placement.guest.runtime) {
-            (Self::Kata(_), Runtime::Microvm) if placement.guest.image.is_none() => Runtime::Kata,
-            (_, requested) => requested,
-        }
-    }
-
-    /// Returns the capacity of the link on which [`GuestDriver::start`] has started the pod's guest.
-    pub(crate) fn link_capacity(&self, placement: &Placement, backend: &Backend) -> LinkCapacity {
-        let is_runc = matches!(placement.sandbox, Some(Sandbox { kind: SandboxKind::Runc { .. }, .. }));
-        match self {
-            _ if placement.guest.runtime == Runtime::External => LinkCapacity::Capped,
-            Self::Process(_) | Self::Microvm(_) => LinkCapacity::Uncapped,
-            Self::Kata(_) if is_runc || matches!(backend, Backend::Vsock { .. }) => LinkCapacity::Uncapped,
-            Self::Kata(_) | Self::None => LinkCapacity::Capped,
-        }
-    }
-
-    /// Returns the log to which nova-init writes.
-    pub(crate) fn console_log(&self, dirs: &PodDirs) -> PathBuf {
-        if matches!(self, Self::Microvm(_)) { dirs.console_log() } else { dirs.guest_log() }
-    }
-
-    /// Adopts the surviving parts of a guest recorded by a previous agent. The second value describes any part that is
-    /// no longer running.
-    pub(crate) async fn adopt(&self, record: &PodRecord) -> (Guest, Option<GuestError>) {
-        // Only in a runc sandbox does the agent own processes.
-        if let Self::Kata(kata) = self
-            && let Some(boot) = &record.boot
-            && let Some(sandbox) = &boot.sandbox
-            && record.processes.is_empty()
-        {
-            return match kata.adopt(sandbox).await {
-                Ok(guest) => (guest, None),
-                Err(error) => (Guest::default(), Some(error)),
-            };
-        }
-
-        Guest::adopt(&record.processes)
-    }
-
-    /// Resumes watching an adopted microVM's console, and publishes its socket if the previous agent had not.
-    pub(crate) fn resume_boot(&self, guest: &mut Guest, dirs: &PodDirs, placement: &Placement) {
-        if let Self::Kata(kata) = self {
-            kata.attach(guest, dirs, placement);
-            guest.mirror_trust();
-        }
-        if matches!(self, Self::Microvm(_)) && placement.guest.runtime != Runtime::External {
-            if let Some(publisher) = BootSocket::new(dirs, &placement.socket_file).publish_when_ready() {
-                guest.children.push(publisher);
-            }
-            guest.children.push(serial::watch(&dirs.console_log(), placement.guest.image.is_some()));
-        }
-    }
-
-    /// Returns whether a pod can start only after its sandbox has been registered.
-    pub(crate) fn needs_sandbox(&self) -> bool {
-        matches!(self, Self::Kata(_))
-    }
-
-    /// Checks that the files needed to start a guest still exist.
-    pub fn check(&self) -> Result<(), GuestError> {
-        let needed = match self {
-            Self::None | Self::Kata(_) => Vec::new(),
-            Self::Process(process) => process.required_files(),
-            Self::Microvm(microvm) => microvm.required_files(),
-        };
-
-        match needed.into_iter().find(|path| !path.exists()) {
-            Some(path) => Err(GuestError::MissingFile(path)),
-            None => Ok(()),
-        }
-    }
-
-    /// Returns whether the agent allocates a CID for each boot, by which supervisors identify the guest.
-    pub(crate) fn needs_cid(&self) -> bool {
-        matches!(self, Self::Microvm(microvm) if *microvm.vsock() == VsockBackend::Kernel)
-    }
-
-    /// Returns the selector of the microVMs' accelerator.
-    pub(crate) fn accel(&self) -> Option<&AccelSelector> {
-        if let Self::Microvm(microvm) = self { Some(microvm.accel()) } else { None }
-    }
-
-    /// Returns the runtime's name for status output.
-    pub fn name(&self) -> &'static str {
-        match self {
-            Self::None => "none",
-            Self::Process(_) => "process",
-            Self::Microvm(_) if self.needs_cid() => "microvm on vhost-vsock",
-            Self::Microvm(_) => "microvm",
-            Self::Kata(_) => "kata",
-        }
-    }
-}
-
 impl Guest {
     /// Adopts the surviving processes of a guest. The second value describes a process that has exited, if any.
     fn adopt(processes: &[ProcessRecord]) -> (Self, Option<GuestError>) {
@@ -480,6 +378,13 @@ impl Guest {
         Ok(())
     }
 
+    /// Gives the VM of a Kubernetes pod the mirror that [`Self::mirror_trust`] starts.
+    fn add_trust_mirror(&mut self, dirs: &PodDirs) {
+        if let Some(sandbox) = &mut self.sandbox {
+            sandbox.trust = Some(TrustMirror::new(sandbox.address.clone(), dirs));
+        }
+    }
+
     /// Starts copying the interception CAs to the host, if this is the VM of a Kubernetes pod.
     fn mirror_trust(&mut self) {
         if let Some(sandbox) = &mut self.sandbox
@@ -494,7 +399,7 @@ impl Guest {
         self.sandbox.as_ref().map(|sandbox| sandbox.id.as_str())
     }
 
-    /// Returns the CID of an externally started VM on kernel vsock. Other guests get theirs from [`BootSpec::cid`].
+    /// Returns the CID of an externally started VM on kernel vsock. Other guests get theirs from the agent.
     pub fn cid(&self) -> Option<u32> {
         match self.sandbox.as_ref()?.address {
             GuestLocation::Vsock { cid } => Some(cid),

@@ -28,7 +28,7 @@ pub(crate) const GUEST_RUN: &str = "/run/nova";
 
 /// The process guest backend.
 #[derive(Debug, Clone)]
-pub struct ProcessGuests {
+pub(crate) struct ProcessGuests {
     /// Path of the agent binary, which acts as muxer and launcher.
     pub self_exe: PathBuf,
     /// Directory containing nova-init, nova-relay, nova-shim and nova-lab.

@@ -18,10 +18,13 @@ use nova_proto::uds;
 use serde_json::Map;
 
 use super::process::{GUEST_RUN, create_link_dir};
-use super::service::{RUNC_SOCKET_DIR, ServiceGuest};
+use super::service::ServiceGuest;
 use super::trust::EXPORT_DIR;
 use super::{BootSpec, Guest, GuestError, ProcessGuests, io_error, wait_for_socket};
 use crate::host::dirs;
+
+/// Name of a runc pod's socket volume in [`GUEST_RUN`].
+pub(super) const RUNC_SOCKET_DIR: &str = "sockets";
 
 /// Creates the pod's [`EXPORT_DIR`].
 pub(super) fn create_export_dir(boot: &BootSpec<'_>) -> Result<(), GuestError> {
@@ -36,10 +39,10 @@ pub(super) fn create_export_dir(boot: &BootSpec<'_>) -> Result<(), GuestError> {
 pub(super) async fn start_runc(
     programs: &ProcessGuests,
     boot: &BootSpec<'_>,
-    id: &str,
     netns: &Path,
     cgroup: &Path,
 ) -> Result<Guest, GuestError> {
+    let id = boot.require_sandbox()?;
     let private = &boot.dirs.private;
     let socket = boot.dirs.shared.join(&boot.placement.socket_file);
     let link = private.join("link");

@@ -12,17 +12,11 @@ use nova_proto::guest::GuestConfig;
 use serde_json::{Map, Value};
 
 use super::config::{self, GuestEnvironment};
-use super::process::GUEST_RUN;
 use super::trust::{SANDBOX_TRUST_DIR, TrustMirror};
 use super::{BootSpec, GuestError, to_json};
-use crate::placement::{Placement, Sandbox, SandboxKind};
 
 /// Time allowed for a guest to accept its configuration, on top of the relay and forwarder readiness timeout.
 const CONFIG_PUSH_TIMEOUT: Duration = Duration::from_secs(30);
-/// The directory in which kata-agent keeps the tmpfs of each mount of type `ephemeral`, under both shims.
-const KATA_EPHEMERAL_DIR: &str = "/run/kata-containers/sandbox/ephemeral";
-/// Name of a runc pod's socket volume in [`GUEST_RUN`].
-pub(super) const RUNC_SOCKET_DIR: &str = "sockets";
 
 /// The guest of a sandbox.
 pub(super) struct ServiceGuest {
@@ -92,11 +86,11 @@ fn service_config(boot: &BootSpec<'_>, guest_env: &GuestEnvironment) -> Result<G
         ..config::build(boot, guest_env)?
     };
 
-    if boot.placement.sandbox.is_some() {
+    if boot.kind.is_kubernetes_pod() {
         config.trust_dir = Some(SANDBOX_TRUST_DIR.into());
     }
     if boot.placement.has_socket_volume() {
-        config.socket_volume = Some(socket_volume_dir(boot.placement).into());
+        config.socket_volume = Some(boot.kind.socket_volume_dir(boot.placement.pod_uid()));
     }
     Ok(config)
 }
@@ -107,14 +101,6 @@ fn with_overrides(config: &GuestConfig, settings: &Map<String, Value>) -> serde_
         merged[key] = value.clone();
     }
     serde_json::from_value(merged)
-}
-
-/// Returns the path of the pod's socket volume as `nova-init` sees it.
-fn socket_volume_dir(placement: &Placement) -> String {
-    match &placement.sandbox {
-        Some(Sandbox { kind: SandboxKind::Runc { .. }, .. }) => format!("{GUEST_RUN}/{RUNC_SOCKET_DIR}"),
-        _ => format!("{KATA_EPHEMERAL_DIR}/{}", placement.pod_uid()),
-    }
 }
 
 impl fmt::Debug for ServiceGuest {

@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
 use clap::{Args, ValueEnum};
 use nova_images::{ImageSpec, Machine, ModuleFormat};
 
+use super::microvm::{MicrovmOptions, VsockBackend};
 use super::platform::{IS_X86_64, PLATFORM};
-use super::{AccelPolicy, MicrovmOptions, VsockBackend};
+use super::{AccelPolicy, DriverError};
 use crate::host;
 
 // Programs for guests without an OCI image.
@@ -64,7 +64,7 @@ pub struct VmOptions {
 
 impl VmOptions {
     /// Returns the inputs of the base image, with the guest programs in `bin_dir`.
-    pub(crate) fn image(&self, bin_dir: PathBuf) -> anyhow::Result<ImageSpec> {
+    pub(super) fn image(&self, bin_dir: PathBuf) -> Result<ImageSpec, DriverError> {
         Ok(ImageSpec {
             bin_dir,
             busybox: BUSYBOX.into(),
@@ -79,9 +79,9 @@ impl VmOptions {
     }
 
     /// Returns the backend's settings, locating `vhost-device-vsock` if it is needed.
-    pub(crate) fn backend(&self, self_exe: PathBuf) -> anyhow::Result<MicrovmOptions> {
+    pub(super) fn backend(&self, self_exe: PathBuf) -> Result<MicrovmOptions, DriverError> {
         if self.machine == Machine::Q35 && !IS_X86_64 {
-            bail!("only x86-64 has the q35 machine: use --machine microvm");
+            return Err(DriverError::UnsupportedMachine);
         }
 
         let vsock = match self.vsock {
@@ -94,18 +94,16 @@ impl VmOptions {
     }
 
     /// Returns the configured guest kernel, the installed one, or the newest cloud kernel in `/boot`.
-    fn kernel(&self) -> anyhow::Result<PathBuf> {
+    fn kernel(&self) -> Result<PathBuf, DriverError> {
         if let Some(kernel) = &self.kernel {
             return Ok(kernel.clone());
         }
-        let installed = std::env::current_exe()?.with_file_name("kernel/boot");
-        host::newest_kernel(&installed)
-            .or_else(|| host::newest_kernel(Path::new("/boot")))
-            .context("no guest kernel is installed: reinstall nova, or pass --kernel")
+        let installed = std::env::current_exe().map_err(DriverError::CurrentExe)?.with_file_name("kernel/boot");
+        host::newest_kernel(&installed).or_else(|| host::newest_kernel(Path::new("/boot"))).ok_or(DriverError::NoKernel)
     }
 
     /// Returns the configured module directory, or derives it from the kernel's file name.
-    fn modules(&self) -> anyhow::Result<PathBuf> {
+    fn modules(&self) -> Result<PathBuf, DriverError> {
         if let Some(modules) = &self.modules {
             return Ok(modules.clone());
         }
@@ -113,7 +111,7 @@ impl VmOptions {
         let kernel = self.kernel()?;
         let name = kernel.file_name().unwrap_or_default().to_string_lossy();
         let Some(version) = name.strip_prefix("vmlinuz-") else {
-            bail!("failed to determine the version of {}: set --modules", kernel.display());
+            return Err(DriverError::KernelVersion(kernel));
         };
 
         let beside = kernel.ancestors().nth(2).map(|root| root.join("lib/modules").join(version));
@@ -123,17 +121,14 @@ impl VmOptions {
         }
     }
 
-    fn vhost_device_vsock(&self) -> anyhow::Result<PathBuf> {
+    fn vhost_device_vsock(&self) -> Result<PathBuf, DriverError> {
         if let Some(path) = &self.vhost_device_vsock {
             return Ok(path.clone());
         }
 
         let path = std::env::var_os("PATH").unwrap_or_default();
         let home = std::env::var_os("HOME").map(|home| Path::new(&home).join(".cargo/bin"));
-        host::find_in(std::env::split_paths(&path).chain(home), "vhost-device-vsock").context(
-            "vhost-device-vsock not found: run `cargo install vhost-device-vsock --version 0.3.0 --locked`, \
-             or set --vhost-device-vsock",
-        )
+        host::find_in(std::env::split_paths(&path).chain(home), "vhost-device-vsock").ok_or(DriverError::NoVsockDevice)
     }
 }
 

@@ -96,6 +96,16 @@ impl Placement {
         self.endpoint.image_digest.is_some() || self.container_profiles
     }
 
+    /// Returns whether the app binds its Unix sockets on the host, where supervisors can reach them without a relay.
+    pub(crate) fn uses_host_sockets(&self) -> bool {
+        self.guest.runtime == Runtime::External
+    }
+
+    /// Returns whether the app is an OCI image or the containers of a Kubernetes pod, rather than a bare program.
+    pub(crate) fn runs_containers(&self) -> bool {
+        self.sandbox.is_some() || self.guest.image.is_some()
+    }
+
     /// Returns the requested host socket, if any, as `(policy name, request)`. The policy name is empty if the request
     /// comes from the pod itself.
     pub(crate) fn requested_socket(&self) -> Option<(String, String)> {
@@ -113,7 +123,7 @@ impl Placement {
     /// container binds them in its socket volume, so the same spec works for both.
     fn socket_from_ports(&self) -> Option<String> {
         let file = self.endpoint.workload.ports.iter().find_map(|port| match &port.target {
-            PortTarget::Socket(file) if self.guest.runtime == Runtime::External => Some(file),
+            PortTarget::Socket(file) if self.uses_host_sockets() => Some(file),
             _ => None,
         })?;
 
@@ -136,7 +146,7 @@ impl Placement {
     /// Returns whether the relay connects to any TCP port that the supervisor names, so that ports can be added while
     /// the guest runs: by a Kubernetes Service, or by `nova port-forward`.
     pub(crate) fn accepts_any_port(&self) -> bool {
-        self.sandbox.is_some() || self.guest.image.is_some()
+        self.runs_containers()
     }
 
     /// Returns whether this is a Kubernetes pod with a volume of the socket driver. Its relay connects to any socket in
@@ -171,7 +181,7 @@ impl Placement {
         // A new generation closes connections to the old socket. Only containers have a host socket, regardless of
         // policy.
         let request = self.requested_socket().map(|(_, request)| request);
-        let socket = if self.guest.runtime == Runtime::External { Some((request, &self.socket.volumes)) } else { None };
+        let socket = if self.uses_host_sockets() { Some((request, &self.socket.volumes)) } else { None };
 
         let mut targets = self.ingress_targets();
         targets.retain(|target| match target {

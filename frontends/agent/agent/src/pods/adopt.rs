@@ -9,7 +9,6 @@ use std::net::IpAddr;
 use nova_daemon::error_chain::format_error_chain;
 use nova_proto::control::State;
 use nova_proto::ids::BootToken;
-use nova_proto::spec::Runtime;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -18,7 +17,7 @@ use super::{DesiredState, Goal, Node, PodDirs};
 use crate::children::{PodRecord, ProcessRecord};
 use crate::console::ContainerStatus;
 use crate::control::table::SlotKey;
-use crate::guest::{Guest, VolumeClaim};
+use crate::guest::{Guest, GuestError, VolumeClaim};
 use crate::history::Step;
 use crate::lock;
 use crate::net::flows::DedicatedNetwork;
@@ -48,6 +47,33 @@ struct AdoptableBoot {
     published_state: State,
 }
 
+/// The reason that a recorded guest cannot be adopted.
+#[derive(Debug, thiserror::Error)]
+enum AdoptError {
+    #[error(transparent)]
+    Guest(GuestError),
+    #[error("invalid stored placement")]
+    InvalidPlacement(#[source] serde_json::Error),
+    #[error("guest had not started or was about to stop")]
+    NotRunning,
+    #[error("previous agent ran without --keep")]
+    NoToken,
+    #[error("this agent runs without --keep")]
+    NotKeeping,
+    #[error("invalid stored boot token")]
+    InvalidToken,
+    #[error("invalid stored endpoint state")]
+    InvalidState,
+    #[error("guest may not have received its configuration")]
+    Unconfigured,
+    #[error("this agent uses different ports or a different guest backend")]
+    LinkChanged,
+    #[error("VMM user is outside --vmm-users")]
+    UserOutOfRange,
+    #[error("address is held by another pod")]
+    AddressInUse,
+}
+
 /// Returns the addresses of guests that may be adopted.
 pub(crate) fn adoptable_addresses(records: &BTreeMap<String, PodRecord>) -> impl Iterator<Item = IpAddr> {
     let boots = records.values().filter_map(|record| record.boot.as_ref());
@@ -73,7 +99,7 @@ impl Node {
 
             let (guest, missing) = self.guests.adopt(&record).await;
             let adoptable = match missing {
-                Some(error) => Err(format_error_chain(&error)),
+                Some(error) => Err(AdoptError::Guest(error)),
                 None => self.check_adoptable(&pod_uid, &record),
             };
 
@@ -99,7 +125,7 @@ impl Node {
                     if let Some(desired) = desired {
                         pods.push(desired);
                     }
-                    cleanups.push(self.abandon(pod_uid, record, guest, reason));
+                    cleanups.push(self.abandon(pod_uid, record, guest, format_error_chain(&reason)));
                 }
             }
         }
@@ -122,7 +148,8 @@ impl Node {
     /// stay readable by other agent versions.
     pub(super) fn link_record(&self, placement: &Placement) -> Value {
         let ports = self.link_ports(placement);
-        let guests = self.driver(placement).name();
+        let kind = self.guests.kind_of(placement);
+        let guests = self.guests.recorded_name(kind);
         let mut link = json!({"host": ports.host, "guest": ports.guest, "syscalls": ports.syscalls, "guests": guests});
 
         let workload = placement.dedicated_workload();
@@ -134,39 +161,40 @@ impl Node {
     }
 
     /// Checks that a recorded boot can be adopted, or returns the reason why not.
-    fn check_adoptable(&self, pod_uid: &str, record: &PodRecord) -> Result<AdoptableBoot, String> {
+    fn check_adoptable(&self, pod_uid: &str, record: &PodRecord) -> Result<AdoptableBoot, AdoptError> {
         let boot = match &record.boot {
             Some(boot) if record.ended.is_none() => boot,
-            _ => return Err("guest had not started or was about to stop".into()),
+            _ => return Err(AdoptError::NotRunning),
         };
-        let token = boot.token.as_deref().ok_or("previous agent ran without --keep")?;
+        let token = boot.token.as_deref().ok_or(AdoptError::NoToken)?;
 
         if !self.children.outlive_agent {
-            return Err("this agent runs without --keep".into());
+            return Err(AdoptError::NotKeeping);
         }
 
-        let placement =
-            Placement::deserialize(&boot.placement).map_err(|reason| format!("invalid stored placement: {reason}"))?;
+        let placement = Placement::deserialize(&boot.placement).map_err(AdoptError::InvalidPlacement)?;
         let token = hex::decode(token).ok().and_then(|token| token.try_into().ok()).map(BootToken);
-        let token = token.ok_or("invalid stored boot token")?;
+        let token = token.ok_or(AdoptError::InvalidToken)?;
 
         let published_state = match State::try_from(boot.published_state) {
-            Ok(State::Unspecified) | Err(_) => return Err("invalid stored endpoint state".into()),
+            Ok(State::Unspecified) | Err(_) => return Err(AdoptError::InvalidState),
             Ok(state) => state,
         };
-        if placement.sandbox.is_some() && published_state == State::Pending {
-            return Err("guest may not have received its configuration".into());
+
+        let kind = self.guests.kind_of(&placement);
+        if published_state == State::Pending && !kind.is_adoptable_while_pending() {
+            return Err(AdoptError::Unconfigured);
         }
 
         if boot.link != self.link_record(&placement) {
-            return Err("this agent uses different ports or a different guest backend".into());
+            return Err(AdoptError::LinkChanged);
         }
-        if placement.guest.runtime != Runtime::Container && !self.children.users.reserve(pod_uid, boot.vmm_user) {
-            return Err("VMM user is outside --vmm-users".into());
+        if kind.takes_vmm_user() && !self.children.users.reserve(pod_uid, boot.vmm_user) {
+            return Err(AdoptError::UserOutOfRange);
         }
 
         // Lease the address last, so that no failure path has to release it.
-        self.ipam.try_acquire(placement.endpoint.ip, pod_uid).map_err(|_| "address is held by another pod")?;
+        self.ipam.try_acquire(placement.endpoint.ip, pod_uid).map_err(|_| AdoptError::AddressInUse)?;
         Ok(AdoptableBoot { placement, token, published_state })
     }
 

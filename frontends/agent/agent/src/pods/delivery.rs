@@ -9,7 +9,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use nova_proto::spec::Runtime;
 use nova_proto::uds::{self, UdsRejectReason};
 use serde::{Deserialize, Serialize};
 
@@ -86,7 +85,7 @@ impl SocketDelivery {
     }
 
     fn socket_path(&self, placement: &Placement, requested: &str) -> Result<PathBuf, UdsRejectReason> {
-        if placement.guest.runtime != Runtime::External {
+        if !placement.uses_host_sockets() {
             return Err(UdsRejectReason::RuntimeMismatch);
         }
         let root = self.root.as_deref().ok_or(UdsRejectReason::Disabled)?;

@@ -6,7 +6,6 @@ use nova_model::{Backend, Dependency, HealthCheck, HealthPlan, Limits, Port, Por
 use nova_proto::control::endpoint::Backend as WireBackend;
 use nova_proto::control::port::{Mode as WireMode, Proto};
 use nova_proto::control::{self, HybridVsock, State, UdsCarrier};
-use nova_proto::spec::Runtime;
 use serde_json::Value;
 
 use super::Node;
@@ -27,7 +26,8 @@ pub(super) fn endpoint(
     let isolation = if placement.dedicated { "dedicated" } else { "shared" };
 
     let backend = node.backend(placement);
-    let capacity = node.driver(placement).link_capacity(placement, &backend);
+    let kind = node.guests.kind_of(placement);
+    let capacity = kind.link_capacity(&backend);
     let limits = Limits { max_relay_connections: capacity.relay_connections(placement), ..endpoint.limits };
 
     let backend = match socket.and_then(SocketStatus::file) {
@@ -38,9 +38,7 @@ pub(super) fn endpoint(
     // A container without a usable socket falls back to a relay. Omit its request, or supervisors would treat it as a
     // guest asking for an unsupported delivery.
     let delivery = match socket {
-        Some(socket) if socket.path.is_some() || placement.guest.runtime != Runtime::External => {
-            socket.requested.clone()
-        }
+        Some(socket) if socket.path.is_some() || !placement.uses_host_sockets() => socket.requested.clone(),
         _ => String::new(),
     };
 
@@ -62,7 +60,7 @@ pub(super) fn endpoint(
         drain_timeout_ms: Some(u32::try_from(endpoint.drain_timeout.as_millis()).unwrap_or(u32::MAX)),
         backend: Some(backend),
         delivery,
-        real_addresses: placement.sandbox.is_some(),
+        real_addresses: kind.has_real_addresses(),
         ..control::Endpoint::default()
     }
 }

@@ -2,7 +2,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::children::{CidError, UidError};
 use crate::guest::GuestError;
+use crate::net::flows::FlowError;
+use crate::supervisors::StartError;
 use crate::syscalls::SyscallError;
 
 /// The reason a pod failed. Reports pair it with a human-readable message.
@@ -30,18 +33,38 @@ pub enum FailureReason {
     HealthCheckFailed,
 }
 
+/// An error booting a pod.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum BootError {
+    #[error(transparent)]
+    Flows(#[from] FlowError),
+    #[error(transparent)]
+    User(#[from] UidError),
+    #[error(transparent)]
+    Cid(#[from] CidError),
+    #[error(transparent)]
+    Supervisor(#[from] StartError),
+    #[error(transparent)]
+    Syscalls(#[from] SyscallError),
+    #[error(transparent)]
+    Guest(#[from] GuestError),
+}
+
 impl FailureReason {
     /// Returns the reason code used in reports and admin responses.
     pub fn as_str(self) -> &'static str {
         self.into()
     }
+}
 
-    /// Classifies an error from booting a guest.
-    pub(crate) fn from_boot_error(error: &anyhow::Error) -> Self {
-        match error.downcast_ref() {
-            Some(GuestError::Placement(_)) => Self::InvalidSpec,
-            _ if error.is::<SyscallError>() => Self::SyscallProfileMissing,
-            _ => Self::VmBootFailed,
+impl BootError {
+    pub(super) fn reason(&self) -> FailureReason {
+        match self {
+            Self::Guest(GuestError::Placement(_)) => FailureReason::InvalidSpec,
+            Self::Syscalls(_) => FailureReason::SyscallProfileMissing,
+            Self::Flows(_) | Self::User(_) | Self::Cid(_) | Self::Supervisor(_) | Self::Guest(_) => {
+                FailureReason::VmBootFailed
+            }
         }
     }
 }
@@ -65,10 +88,11 @@ mod tests {
 
     #[test]
     fn classifies_boot_errors() {
-        let error = anyhow::Error::new(SyscallError::NoImage("a".parse().unwrap()));
-        assert_eq!(FailureReason::from_boot_error(&error), FailureReason::SyscallProfileMissing);
-        let error = anyhow::Error::new(GuestError::Placement("no command".to_owned()));
-        assert_eq!(FailureReason::from_boot_error(&error), FailureReason::InvalidSpec);
-        assert_eq!(FailureReason::from_boot_error(&anyhow::Error::msg("no qemu")), FailureReason::VmBootFailed);
+        let error = BootError::from(SyscallError::NoImage("a".parse().unwrap()));
+        assert_eq!(error.reason(), FailureReason::SyscallProfileMissing);
+        let error = BootError::from(GuestError::Placement("no command".to_owned()));
+        assert_eq!(error.reason(), FailureReason::InvalidSpec);
+        let error = BootError::from(GuestError::MissingFile("qemu".into()));
+        assert_eq!(error.reason(), FailureReason::VmBootFailed);
     }
 }

@@ -15,7 +15,6 @@ use std::time::Duration;
 
 use nova_launcher::Role;
 use nova_model::Backend;
-use nova_proto::spec::Runtime;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -24,7 +23,7 @@ use crate::children::ChildRegistry;
 use crate::console::ContainerStatus;
 use crate::control::table::EndpointTable;
 use crate::guest::config::LinkPorts;
-use crate::guest::{Accel, GuestDriver, ImageHost, Outcome, PodDirs};
+use crate::guest::{Accel, GuestDrivers, ImageHost, Outcome, PodDirs};
 use crate::history::History;
 use crate::lock;
 use crate::net::flows::FlowManager;
@@ -41,7 +40,7 @@ pub(crate) use desired::DesiredState;
 pub use desired::stored_spec;
 use desired::{Goal, SandboxAssignment};
 pub use failure::FailureReason;
-pub use files::FileGuest;
+pub use files::{FileGuest, FileGuestError};
 
 /// A pod's lifecycle phase.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
@@ -114,7 +113,7 @@ pub struct PodStatus {
 pub struct Node {
     /// The endpoint table published to supervisors.
     pub table: Arc<EndpointTable>,
-    pub guests: GuestDriver,
+    pub guests: GuestDrivers,
     /// Support for OCI images, if the node has a state directory.
     pub images: Option<ImageHost>,
     pub routes: Routes,
@@ -146,16 +145,6 @@ pub struct Node {
 }
 
 impl Node {
-    /// Returns the driver of the pod's guest.
-    fn driver(&self, placement: &Placement) -> &GuestDriver {
-        match (&self.guests, &self.images) {
-            (GuestDriver::Microvm(_), Some(images)) if placement.guest.runtime == Runtime::Container => {
-                &images.containers
-            }
-            (driver, _) => driver,
-        }
-    }
-
     fn container_status(&self, placement: &Placement) -> Option<ContainerStatus> {
         match &self.images {
             Some(images) if placement.guest.image.is_some() => {
@@ -168,7 +157,7 @@ impl Node {
 
     /// Determines how the pod's last boot ended. `cause` applies if the guest has not reported that.
     fn outcome(&self, placement: &Placement, cause: &str) -> Outcome {
-        let console = self.driver(placement).console_log(&self.dirs(placement));
+        let console = self.guests.kind_of(placement).console_log(&self.dirs(placement));
         Outcome::read(self.container_status(placement).as_ref(), &console, cause)
     }
 
@@ -195,12 +184,7 @@ impl Node {
 
     /// Returns the user of the pod's VMM, muxer and monitor, or `None` if it is the agent's.
     fn vmm_user(&self, placement: &Placement) -> Option<u32> {
-        let is_jailed = match self.driver(placement) {
-            GuestDriver::Microvm(_) => placement.guest.runtime != Runtime::External,
-            GuestDriver::Process(_) => placement.guest.runtime == Runtime::Container,
-            GuestDriver::None | GuestDriver::Kata(_) => false,
-        };
-
+        let is_jailed = self.guests.kind_of(placement).is_jailed();
         let default = if is_jailed { Role::Vmm.default_user() } else { None };
         self.children.users.get(placement.pod_uid()).or(default)
     }

@@ -34,7 +34,7 @@ pub(super) struct InstanceParams<'a> {
 
 /// An error in the configuration template.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum TemplateError {
+pub enum TemplateError {
     #[error(transparent)]
     Parse(#[from] toml::de::Error),
     #[error(transparent)]

@@ -32,9 +32,10 @@ use crate::children::ProcessRecord;
 use crate::control::dedicated::DedicatedInstance;
 use crate::lock;
 use crate::net::flows::DedicatedNetwork;
+pub(crate) use dedicated::DedicatedSupervisors;
+pub use dedicated::StartError;
 pub use dedicated::dedicated_state_dir;
 use dedicated::instance_name;
-pub(crate) use dedicated::{DedicatedSupervisors, StartError};
 use managed::ManagedSupervisor;
 pub use managed::SYSCALL_SUPERVISOR;
 pub(crate) use managed::SupervisorLauncher;
@@ -126,12 +127,11 @@ impl Supervisors {
     }
 
     /// Starts a workload's dedicated supervisor ahead of its pods, or lets it stop with the last of them.
-    pub async fn reserve(&self, workload: &WorkloadKey, is_reserved: bool) -> anyhow::Result<()> {
+    pub async fn reserve(&self, workload: &WorkloadKey, is_reserved: bool) -> Result<(), StartError> {
         // The key contains a slash, so it cannot be a pod's UID.
         let key = workload.to_string();
         let assigned = if is_reserved { Some(workload) } else { None };
-        self.assign(&key, assigned).await?;
-        Ok(())
+        self.assign(&key, assigned).await
     }
 
     /// Returns whether the agent starts supervisors for dedicated workloads.

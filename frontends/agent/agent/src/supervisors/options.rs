@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, io};
 
-use anyhow::{Context, bail};
 use clap::Args;
 use nova_model::parse_trust_domain;
 use nova_proto::link::MIN_GUEST_PORT;
@@ -111,22 +110,6 @@ impl SupervisorOptions {
         let path = self.supervisor.first().or(self.dedicated_config.as_ref())?;
         let text = fs::read_to_string(path).ok()?;
         text.parse().ok()
-    }
-
-    /// Returns the path of the supervisor binary.
-    ///
-    /// # Errors
-    /// Fails if the agent has supervisors to start and the binary does not exist.
-    pub fn program(&self) -> anyhow::Result<PathBuf> {
-        let default_path =
-            std::env::current_exe().context("cannot locate the agent executable")?.with_file_name("nova-supervisor");
-        let program = self.supervisor_program.clone().unwrap_or(default_path);
-        let is_needed = !self.supervisor.is_empty() || self.dedicated_config.is_some();
-        if is_needed && !program.exists() {
-            bail!("{} is missing: set --supervisor-program to the supervisor binary", program.display());
-        }
-
-        Ok(program)
     }
 }
 

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use clap::{Args, FromArgMatches};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
-use nova_agent::cli::{GuestKind, KataOptions, RunOptions};
+use nova_agent::cli::{GuestMode, KataOptions, RunOptions};
 use nova_images::{ImageSpec, Machine};
 use nova_kube_api::node_config::{NodeConfigSpec, NodePod};
 use nova_testkit::bundles::Signer;
@@ -425,7 +425,7 @@ fn node_config(ports: &[u16]) -> Arc<NodeConfigSpec> {
 async fn start_agent(dir: &Path, config: watch::Receiver<Arc<NodeConfigSpec>>) -> Plugin {
     fs::write(dir.join("settings.json"), r#"{"ready_timeout_s": 120, "syscalls": true}"#).unwrap();
     let agent_options = RunOptions {
-        guests: GuestKind::Kata,
+        guests: GuestMode::Kata,
         ip_cooldown_ms: 0,
         run_dir: dir.join("run"),
         kata: KataOptions { kata_shims: vec![dir.join("shims")], kata_settings: Some(dir.join("settings.json")) },
@@ -435,7 +435,7 @@ async fn start_agent(dir: &Path, config: watch::Receiver<Arc<NodeConfigSpec>>) -
 
     tokio::spawn(nova_agent::app::run_with(agent_options, async move |agent| {
         started.send(Arc::clone(agent)).unwrap();
-        Ok(JoinSet::new())
+        anyhow::Ok(JoinSet::new())
     }));
 
     let args = ["run", "--node=node-1", "--namespace=nova", "--trust-domain=dev.invalid", "--vsock-guard"];

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::{anyhow, ensure};
-use nova_agent::guest::GuestDriver;
 use nova_linux::rlimit::hard_limit;
 use nova_local::grant::{self, join};
 use nova_local::home::StateLock;
@@ -25,7 +24,7 @@ pub(super) async fn create(node: &Arc<Node>, request: Create) -> Result<Created,
     validate(&request).map_err(invalid)?;
     FileLimit::current().check(&request.workload).map_err(failed_precondition)?;
 
-    let has_microvms = matches!(node.agent.node().guests, GuestDriver::Microvm(_));
+    let has_microvms = node.agent.node().guests.has_microvms();
     if request.workload.runtime() == Runtime::Microvm && !has_microvms {
         return Err(failed_precondition(
             "the node was started before microVMs were available: run `nova node stop`, and repeat this command",

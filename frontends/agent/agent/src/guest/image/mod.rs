@@ -27,7 +27,7 @@ pub(crate) use self::storage::{Device, DeviceSource, LAYER_DIR, ShareOwner, Volu
 use self::storage::{Devices, VolumeClaims};
 pub use self::tools::JailedTools;
 use super::boot_queue::BootQueue;
-use super::{GuestDriver, GuestError, io_error, off_thread};
+use super::{GuestError, io_error, off_thread};
 use crate::console::ContainerStatus;
 use crate::host::dirs;
 use crate::placement::Placement;
@@ -73,8 +73,6 @@ pub struct ImageOptions {
 pub struct ImageHost {
     options: ImageOptions,
     dir: PathBuf,
-    /// The driver of pods with `runtime: container`.
-    pub(crate) containers: GuestDriver,
     /// Directories that no share may expose.
     private: Vec<PathBuf>,
     tools: JailedTools,
@@ -104,7 +102,6 @@ impl ImageHost {
     pub(crate) fn open(
         dir: &Path,
         options: &ImageOptions,
-        containers: GuestDriver,
         tools: JailedTools,
         private: Vec<PathBuf>,
     ) -> Result<Self, GuestError> {
@@ -114,15 +111,7 @@ impl ImageHost {
         }
 
         let claims = VolumeClaims::new(dir.join("volumes"));
-        Ok(Self {
-            options: options.clone(),
-            dir: dir.to_owned(),
-            containers,
-            private,
-            tools,
-            claims,
-            boots: BootQueue::new(),
-        })
+        Ok(Self { options: options.clone(), dir: dir.to_owned(), private, tools, claims, boots: BootQueue::new() })
     }
 
     pub(crate) fn container_dir(&self, pod_uid: &str) -> PathBuf {

@@ -2,13 +2,12 @@
 
 use std::sync::Arc;
 
-use nova_proto::spec::Runtime;
-
 use super::PodActor;
 use crate::console::ContainerStatus;
-use crate::guest::{BootSpec, Container, Guest, GuestDriver, GuestError, VolumeClaim, is_relay_ready};
+use crate::guest::{BootSpec, Container, Guest, GuestError, VolumeClaim, is_relay_ready};
 use crate::history::Step;
 use crate::placement::Placement;
+use crate::pods::failure::BootError;
 use crate::syscalls::SyscallError;
 
 impl PodActor {
@@ -18,11 +17,11 @@ impl PodActor {
         token: [u8; 16],
         generation: u64,
         sandbox: Option<&str>,
-    ) -> anyhow::Result<(Guest, Option<VolumeClaim>)> {
+    ) -> Result<(Guest, Option<VolumeClaim>), BootError> {
         let node = Arc::clone(&self.node);
         let uid = placement.pod_uid();
         let children = &node.children;
-        let driver = node.driver(placement);
+        let kind = node.guests.kind_of(placement);
 
         if let Some(flows) = &node.flows {
             // Clear leftover flows so that traffic for the address's previous holder cannot reach this pod.
@@ -33,20 +32,20 @@ impl PodActor {
         children.on_guest_start(uid, generation);
         let (container, volumes) = self.prepare_container(placement, wait_for_attach).await?.unzip();
 
-        if placement.guest.runtime == Runtime::Container {
-            children.users.release(uid).await;
-        } else {
+        if kind.takes_vmm_user() {
             children.users.allocate(uid).await?;
+        } else {
+            children.users.release(uid).await;
         }
         let vmm_user = node.vmm_user(placement);
 
-        let cid = if driver.needs_cid() { Some(children.cids.allocate(uid)?) } else { None };
+        let cid = if node.guests.needs_cid(kind) { Some(children.cids.allocate(uid)?) } else { None };
         node.ensure_supervisor(placement).await?;
 
         // The group of the directories is only known once the supervisor is running.
         self.dirs = node.dirs(placement);
         self.dirs.create(&placement.socket_file, vmm_user)?;
-        crate::syscalls::check_selection(placement, node.syscalls.is_some(), matches!(driver, GuestDriver::Kata(_)))?;
+        crate::syscalls::check_selection(placement, node.syscalls.is_some(), node.guests.uses_sandboxes())?;
 
         self.admit_containers(placement, generation, &token)?;
         if let Some(syscalls) = &node.syscalls {
@@ -67,10 +66,10 @@ impl PodActor {
         let ports = &node.link_ports(placement);
         let dirs = &self.dirs;
         let container = container.as_ref();
-        let boot = BootSpec { placement, token, ports, dirs, vmm_user, cid, children, sandbox, container };
-        let guest = driver.start(&boot).await?;
+        let boot = BootSpec { kind, placement, token, ports, dirs, vmm_user, cid, children, sandbox, container };
+        let guest = boot.start().await?;
         if let Some(turn) = turn {
-            tokio::spawn(turn.hold_until_ready(driver.console_log(dirs)));
+            tokio::spawn(turn.hold_until_ready(kind.console_log(dirs)));
         }
 
         if let Some(cid) = guest.cid() {
@@ -123,23 +122,20 @@ impl PodActor {
         let Some(images) = &self.node.images else {
             return Err(GuestError::Placement("guest.image needs an image store: set --state-dir".to_owned()));
         };
-        self.node.driver(placement).check_image(placement)?;
+        self.node.guests.kind_of(placement).check_image_support()?;
 
         let volumes = images.claim_volumes(placement)?;
         let container = images.prepare(placement, launch, wait_for_attach).await?;
         Ok(Some((container, volumes)))
     }
 
-    /// Returns whether the guest has started its relay. Only VMs and containers take long enough to report it.
+    /// Returns whether the guest has started its relay.
     pub(super) fn check_connected(&mut self) -> bool {
         let Some(instance) = &mut self.instance else { return false };
-        let placement = &instance.placement;
-        let driver = self.node.driver(&instance.placement);
-        let reports = matches!(driver, GuestDriver::Microvm(_)) || placement.guest.image.is_some();
+        let kind = self.node.guests.kind_of(&instance.placement);
         instance.is_connected = instance.is_connected
-            || !reports
-            || placement.guest.runtime == Runtime::External
-            || is_relay_ready(&driver.console_log(&self.dirs)).unwrap_or(true);
+            || !kind.reports_relay()
+            || is_relay_ready(&kind.console_log(&self.dirs)).unwrap_or(true);
 
         if !instance.is_connected {
             self.status.send_modify(|status| status.reason = "waiting for the guest to boot".to_owned());

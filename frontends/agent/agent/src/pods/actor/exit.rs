@@ -47,7 +47,7 @@ impl EndedBoot {
 /// Returns whether the app must not simply run again. A bare app whose guest failed is retried after any change, and by
 /// the next agent.
 fn is_final(placement: &Placement, outcome: &Outcome) -> bool {
-    placement.guest.image.is_some() || placement.sandbox.is_some() || outcome.exit_code.is_some()
+    placement.runs_containers() || outcome.exit_code.is_some()
 }
 
 fn should_restart(policy: RestartPolicy, exit_code: Option<u8>, restart_count: u32) -> bool {
@@ -180,7 +180,7 @@ impl PodActor {
         }
 
         // Users of images and of Kubernetes restart pods through their own tools.
-        let has_tools = placement.guest.image.is_some() || placement.sandbox.is_some();
+        let has_tools = placement.runs_containers();
         let remedy = if has_tools { String::new() } else { format!("; then run `nova-agent restart {}`", self.uid()) };
         self.set_status(Phase::Failed, *generation, &format!("{}{remedy}", outcome.message));
         self.status.send_modify(|status| status.failure = Some(*failure));

@@ -20,8 +20,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nova_daemon::error_chain::format_error_chain;
 use nova_proto::control::{self, State};
-use nova_proto::spec::Runtime;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -211,8 +211,9 @@ impl PodActor {
         }
 
         if self.instance.is_none() {
-            let needs_sandbox =
-                self.node.guests.runtime(&desired.placement) == Runtime::Kata && desired.placement.sandbox.is_none();
+            // No sandbox can run an image, so such a pod fails without waiting.
+            let kind = self.node.guests.kind_of(&desired.placement);
+            let needs_sandbox = kind.waits_for_sandbox() && desired.placement.guest.image.is_none();
             if needs_sandbox && (desired.sandbox.is_none() || desired.sandbox == self.last_sandbox) {
                 let generation = self.status.borrow().generation;
                 let reason = "waiting for `nova-agent sandbox` to assign a sandbox";
@@ -251,7 +252,7 @@ impl PodActor {
                 self.unregister().await;
                 self.dirs.remove(true);
                 self.release_address();
-                return self.fail(desired, generation, FailureReason::from_boot_error(&error), &format!("{error:#}"));
+                return self.fail(desired, generation, error.reason(), &format_error_chain(&error));
             }
         };
 
@@ -375,7 +376,7 @@ impl PodActor {
         let relay_ready = async {
             match &self.instance {
                 Some(instance) if instance.published_state == State::Ready && !instance.is_connected => {
-                    wait_for_relay(&self.node.driver(&instance.placement).console_log(&self.dirs)).await
+                    wait_for_relay(&self.node.guests.kind_of(&instance.placement).console_log(&self.dirs)).await
                 }
                 _ => std::future::pending().await,
             }

@@ -27,7 +27,7 @@ impl PodActor {
 
         self.resume_ended();
         let Some(mut adopted) = adopted else { return };
-        self.node.driver(&adopted.placement).resume_boot(&mut adopted.guest, &self.dirs, &adopted.placement);
+        self.node.guests.kind_of(&adopted.placement).resume(&mut adopted.guest, &self.dirs, &adopted.placement);
 
         let generation = adopted.generation;
         let address = adopted.placement.endpoint.ip;

@@ -1,7 +1,6 @@
 //! Acquires a pod's route, and releases its endpoint, route and address in the right order.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use nova_proto::control::{self, State};
 use tokio::time::Instant;
@@ -10,9 +9,6 @@ use super::{PodActor, PodResources};
 use crate::history::Step;
 use crate::net::routes::RouteError;
 use crate::pods::{DesiredState, Goal, Phase};
-
-/// Drain timeout for a sandbox. Its containers have already exited, and its address may be reused at once.
-const SANDBOX_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Phases from `SVID_READY` onwards.
 pub(super) const PHASES_WITH_SVID: [control::Phase; 5] = [
@@ -141,8 +137,8 @@ impl PodActor {
 
     async fn drain(&mut self) {
         let Some(instance) = &mut self.instance else { return };
-        if instance.placement.sandbox.is_some() {
-            instance.placement.endpoint.drain_timeout = SANDBOX_DRAIN_TIMEOUT;
+        if let Some(timeout) = self.node.guests.kind_of(&instance.placement).drain_timeout() {
+            instance.placement.endpoint.drain_timeout = timeout;
         }
 
         let uid = instance.placement.pod_uid().to_owned();

@@ -24,8 +24,8 @@ impl PodActor {
     /// Asks the app to stop and waits until the guest exits, the wait times out or the pod is killed.
     pub(super) async fn shutdown_app(&mut self) {
         let Some(instance) = &self.instance else { return };
-        // Apps in externally started guests are stopped by their runtime.
-        if instance.guest.pids().is_empty() || instance.placement.sandbox.is_some() {
+        let kind = self.node.guests.kind_of(&instance.placement);
+        if !kind.accepts_stop_request() || instance.guest.pids().is_empty() {
             return;
         }
 

@@ -34,7 +34,7 @@ const MAX_INSTANCE_INDEX: u32 = 1000;
 
 /// An error starting a dedicated supervisor.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum StartError {
+pub enum StartError {
     #[error("supervisor runs as user {0}, outside the range: widen --dedicated-users, or remove its pods")]
     UidOutOfRange(u32),
     #[error("no free UID for a dedicated supervisor: widen --dedicated-users")]
