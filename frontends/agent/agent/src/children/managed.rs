@@ -62,6 +62,8 @@ impl ManagedProcess {
         let child = if launch.is_jailed() { spawn_as_init(command, released)? } else { command.spawn()? };
 
         let pid = child.id().unwrap_or_default();
+        tracing::debug!(process = name, pid, jailed = launch.is_jailed(), log = %log.display(), "started process");
+
         let mut marker = None;
         let mut parent = None;
         if launch.is_detached() {
@@ -89,6 +91,7 @@ impl ManagedProcess {
     /// Adopts a process started by a previous agent. Returns `None` if it has exited.
     pub(crate) fn adopt(process: &ProcessRecord, grace_period: Duration) -> Option<Self> {
         let handle = process.open_pidfd()?;
+        tracing::debug!(process = process.name, pid = process.pid, "adopted process");
         Some(Self::with_monitor(&process.name, process.pid, &process.log, |stop| {
             monitor_pidfd(handle, process.pid, stop, grace_period)
         }))
@@ -105,8 +108,11 @@ impl ManagedProcess {
         let (stop, stopped) = oneshot::channel();
         let (exit_tx, exit_rx) = watch::channel(None);
         let monitor = monitor(stopped);
+        let process = name.to_owned();
         tokio::spawn(async move {
-            let _ = exit_tx.send(Some(monitor.await));
+            let status = monitor.await;
+            tracing::debug!(process, pid, status, "process ended");
+            let _ = exit_tx.send(Some(status));
         });
         Self { name: name.to_owned(), pid, log: log.to_path_buf(), stop: Some(stop), exit_rx }
     }
@@ -191,6 +197,7 @@ async fn reap(mut child: Child, stop: oneshot::Receiver<()>, grace_period: Durat
         return describe(status);
     }
 
+    tracing::debug!(pid = child.id(), ?grace_period, "killing process after its grace period");
     let _ = child.start_kill();
     describe(child.wait().await)
 }
@@ -215,6 +222,7 @@ async fn monitor_pidfd(
     let _ = pidfd_send_signal(process.get_ref(), signal);
     let _ = pidfd_send_signal(process.get_ref(), rustix::process::Signal::CONT);
     if tokio::time::timeout(grace_period, process.readable()).await.is_err() {
+        tracing::debug!(pid, ?grace_period, "killing process after its grace period");
         let _ = pidfd_send_signal(process.get_ref(), rustix::process::Signal::KILL);
         let _ = process.readable().await;
     }

@@ -84,6 +84,8 @@ impl KataGuests {
             }
         };
 
+        tracing::debug!(pod = boot.placement.pod_uid(), sandbox = id, ?address, "located Kata VM");
+
         if let GuestLocation::Hybrid { socket } = &address {
             check_capped_link(boot.placement)?;
 

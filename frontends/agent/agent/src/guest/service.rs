@@ -52,6 +52,7 @@ impl ServiceGuest {
 
     /// Pushes the configuration to the guest. On failure the sandbox must be destroyed without starting any container.
     pub(super) async fn configure(&mut self) -> Result<(), GuestError> {
+        tracing::debug!(sandbox = self.id, timeout = ?self.timeout, "pushing guest configuration");
         let config = std::mem::take(&mut self.config);
         let reason = match push(&self.address, &config, self.timeout).await {
             PushOutcome::Ready => {

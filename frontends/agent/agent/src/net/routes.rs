@@ -57,6 +57,8 @@ impl Routes {
     async fn change(&self, ip: IpAddr, network: Option<DedicatedNetwork>, op: RouteOp) -> Result<bool, RouteError> {
         let Self::External(shared) = self else { return Ok(false) };
         let namespace = network.map(DedicatedNetwork::namespace).or_else(|| shared.clone());
+        tracing::debug!(%ip, ?op, ?namespace, "changing local route");
+
         let (result_tx, result) = tokio::sync::oneshot::channel();
 
         // `setns` affects the whole thread, so use a disposable one.
@@ -67,7 +69,7 @@ impl Routes {
     }
 }
 
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 enum RouteOp {
     Add,
     Remove,

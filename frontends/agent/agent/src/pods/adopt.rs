@@ -88,6 +88,7 @@ impl Node {
     pub(crate) async fn adopt_all(&self, records: BTreeMap<String, PodRecord>) -> Vec<DesiredState> {
         let pod_processes = records.values().flat_map(|record| record.processes.iter().cloned());
         let known: Vec<ProcessRecord> = pod_processes.chain(self.supervisors.orphan_processes()).collect();
+        tracing::debug!(pods = records.len(), processes = known.len(), "read the previous agent's records");
         self.children.markers.stop_strays(&known).await;
 
         let mut pods = Vec::new();
@@ -223,6 +224,8 @@ impl Node {
 
     /// Stops a guest that cannot be adopted and releases its node resources. Its address is already in cooldown.
     async fn abandon(&self, pod_uid: String, record: PodRecord, mut guest: Guest, reason: String) {
+        tracing::debug!(pod = pod_uid, generation = record.generation, reason, "not adopting guest");
+
         let placement = record.boot.as_ref().and_then(|boot| Placement::deserialize(&boot.placement).ok());
         let was_known = record.boot.is_some() || record.ended.is_some();
 

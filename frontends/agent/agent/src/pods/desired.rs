@@ -73,6 +73,19 @@ impl DesiredState {
         self.placement = next;
     }
 
+    /// Logs a change, without the placement itself, which holds the app's environment and may hold its boot token.
+    pub(super) fn log_change(&self, before: &Self) {
+        tracing::debug!(
+            pod = self.placement.pod_uid(),
+            goal = ?self.goal,
+            forced = self.is_forced,
+            restart_requested = self.restarts != before.restarts,
+            placement_changed = self.placement != before.placement,
+            boot_settings_changed = before.placement.needs_restart(&self.placement),
+            "desired state changed"
+        );
+    }
+
     /// Restores the state persisted by a previous agent process. Returns `None` if the pod was being removed or the
     /// record is invalid.
     pub(super) fn from_record(pod_uid: &str, placed: Option<&DesiredPlacement>) -> Option<Self> {

@@ -331,6 +331,7 @@ impl Pods {
 
     fn start(&mut self, desired: DesiredState) {
         let pod_uid = desired.placement.pod_uid().to_owned();
+        tracing::debug!(pod = pod_uid, ip = %desired.placement.endpoint.ip, goal = ?desired.goal, "added pod");
         self.handles.insert(pod_uid, PodHandle::start(&self.node, desired));
     }
 
@@ -436,7 +437,12 @@ impl PodHandle {
             let before = desired.clone();
             change(desired);
             desired.is_forced &= desired.goal != Goal::AsPlaced;
-            *desired != before
+
+            let is_changed = *desired != before;
+            if is_changed {
+                desired.log_change(&before);
+            }
+            is_changed
         })
     }
 }

@@ -25,6 +25,7 @@ pub(super) fn reclaim(dir: &Path, user: u32) -> io::Result<()> {
     for entry in entries.flatten() {
         let private_dir = entry.path().join(PRIVATE_DIR);
         if owner(&private_dir) == Some(user) {
+            tracing::debug!(dir = %private_dir.display(), user, "reclaiming a previous supervisor's state");
             lock_down(&private_dir)?;
         }
     }
@@ -47,6 +48,7 @@ pub(super) fn hand_over(private_dir: &Path, uid: u32, gid: u32) -> io::Result<()
                 format!("stop all processes of user {previous_uid}, then run `chown root {}`", private_dir.display());
             return Err(io::Error::other(remedy));
         }
+        tracing::debug!(dir = %private_dir.display(), uid, "handing state over to the next supervisor");
         chown_recursive(private_dir, uid, gid)?;
     }
 

@@ -108,6 +108,7 @@ impl ManagedSupervisor {
 
     /// Restarts the running process gracefully. Does nothing if there is none, or if it is already stopping.
     pub(super) fn replace(&self) {
+        tracing::debug!(supervisor = self.status().name, "replacing supervisor");
         self.replace.notify_waiters();
     }
 
@@ -117,6 +118,7 @@ impl ManagedSupervisor {
 
     /// Stops the supervisor, waits for it to exit and removes its network.
     pub(super) async fn stop(self) {
+        tracing::debug!(supervisor = self.status().name, "stopping supervisor");
         self.stop.send_replace(true);
         let _ = self.task.await;
         if let Some((flows, dedicated_network)) = self.network {
@@ -215,6 +217,9 @@ impl SupervisorMonitor {
         }
 
         let is_outdated = adopted.is_some() && started_with.is_some_and(|old| Some(old) != self.inputs(name));
+        if is_outdated {
+            tracing::debug!(supervisor = name, "adopted supervisor has an outdated program or configuration");
+        }
         self.status.send_modify(|status| status.is_outdated = is_outdated);
         adopted
     }

@@ -74,6 +74,7 @@ impl PodActor {
                 return false;
             }
             restart_count = self.status.borrow().restart_count.saturating_add(1);
+            tracing::debug!(pod = self.uid(), restart_count, delay = ?self.backoff, "applying restart policy");
         } else {
             self.backoff = Duration::ZERO;
         }

@@ -182,6 +182,7 @@ impl PodActor {
                 if is_gone(desired.goal) && is_gone(self.desired_rx.borrow().goal) {
                     self.node.children.on_pod_removed(&self.uid());
                     self.node.delivery.forget(&self.uid());
+                    tracing::debug!(pod = self.uid(), "removed pod");
                     return;
                 }
             }
@@ -200,6 +201,7 @@ impl PodActor {
             && instance.is_stale(desired, &self.node)
         {
             let relocating = instance.relocates(&desired.placement);
+            tracing::debug!(pod = self.uid(), generation = instance.generation, relocating, "replacing outdated guest");
             self.stop_instance(desired.goal, relocating).await;
             if relocating {
                 // Files left by one supervisor must not be visible to the next.
@@ -424,6 +426,10 @@ impl PodActor {
         let sandbox = booted.and_then(|placement| placement.sandbox.as_ref());
 
         self.status.send_modify(|status| {
+            if status.phase != phase {
+                tracing::debug!(pod = status.pod_uid, generation, from = ?status.phase, to = ?phase, "phase changed");
+            }
+
             status.sandbox = sandbox.map(|sandbox| sandbox.id.clone());
             status.accel = if pids.is_empty() { None } else { Accel::recorded_in(&status.private_dir) };
             status.phase = phase;

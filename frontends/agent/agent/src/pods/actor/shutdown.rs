@@ -34,6 +34,7 @@ impl PodActor {
             if request_stop(&node, instance).await {
                 let image = instance.placement.guest.image.as_ref();
                 let stop_timeout = image.map_or(APP_STOP_TIMEOUT, |image| image.options.stop_timeout());
+                tracing::debug!(pod = instance.placement.pod_uid(), timeout = ?stop_timeout, "asked the app to stop");
                 sleep(stop_timeout + GUEST_EXIT_MARGIN).await;
             } else if node.container_status(&instance.placement).is_some_and(|status| status.started_at.is_some()) {
                 // The app has just ended, and the guest has yet to sync its disks and report the exit code.
