@@ -130,7 +130,7 @@ impl Transfer<'_> {
     fn distrust(&self, copy: PathBuf) -> anyhow::Result<()> {
         let lock = self.home.lock()?;
         let shared = SharedPaths::load(self.home)?;
-        if shared.was_shared(&copy) { Ok(()) } else { shared.add(self.home, &lock, [copy]) }
+        if shared.was_shared(&copy) { Ok(()) } else { Ok(shared.add(self.home, &lock, [copy])?) }
     }
 
     fn upload(&self) -> anyhow::Result<()> {
@@ -166,7 +166,7 @@ impl Transfer<'_> {
         ensure!(!self.source.is_empty() && !self.destination.is_empty(), "a path is empty: write NAME:/PATH");
 
         let workload = records::find(self.home, self.workload)?;
-        Files::open(&node::client(self.home), &workload.pod_uid)
+        Ok(Files::open(&node::client(self.home), &workload.pod_uid)?)
     }
 
     fn follows_source(&self) -> bool {

@@ -58,7 +58,7 @@ pub(crate) fn kill(home: &Home, args: &KillArgs) -> anyhow::Result<()> {
 
 pub(crate) fn wait(home: &Home, names: &[String]) -> anyhow::Result<()> {
     // A workload with --rm loses its name when it exits.
-    let workloads = names.iter().map(|name| records::find(home, name)).collect::<anyhow::Result<Vec<_>>>()?;
+    let workloads = names.iter().map(|name| records::find(home, name)).collect::<Result<Vec<_>, _>>()?;
 
     let statuses = in_parallel(&workloads, |workload| node::local(home).wait_until(workload, WaitCondition::Finished));
     for (workload, status) in workloads.iter().zip(statuses) {
@@ -106,7 +106,7 @@ fn rm_one(home: &Home, workload: &Workload, args: &RmArgs) -> anyhow::Result<()>
     let Some(project) = &workload.project else { return Ok(()) };
     match volume::release(home, project, Some(workload.short_name())) {
         Err(_) if disk::is_low(home) => Ok(()),
-        released => released.map(drop),
+        released => Ok(released.map(drop)?),
     }
 }
 

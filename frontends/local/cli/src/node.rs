@@ -36,10 +36,10 @@ pub(crate) enum NodeCommand {
 pub(crate) fn run(home: &Home, command: &NodeCommand) -> anyhow::Result<()> {
     match command {
         NodeCommand::Start => Ok(client(home).call(Ready {})?),
-        NodeCommand::Stop => client(home).shut_down(),
+        NodeCommand::Stop => Ok(client(home).shut_down()?),
         NodeCommand::Status { json } => print_status(home, *json),
-        NodeCommand::Run => nova_local_node::run(home),
-        NodeCommand::HoldSession { cgroup } => nova_local_node::hold_session(cgroup),
+        NodeCommand::Run => Ok(nova_local_node::run(home)?),
+        NodeCommand::HoldSession { cgroup } => Ok(nova_local_node::hold_session(cgroup)?),
     }
 }
 

@@ -86,7 +86,7 @@ pub(crate) fn run(home: &Home, args: &PortForwardArgs) -> anyhow::Result<()> {
         bail!(nova_local::hints::not_running(&workload));
     };
 
-    let listeners = args.ports.iter().map(|port| ports::listen(port.listen)).collect::<anyhow::Result<Vec<_>>>()?;
+    let listeners = args.ports.iter().map(|port| ports::listen(port.listen)).collect::<Result<Vec<_>, _>>()?;
 
     let (request, connector) = prepare(home, &workload, &args.ports)?;
     let mut failures = PeerFailures::open(home, &request.identity)?;

@@ -25,7 +25,7 @@ fn check_connections(node: &LocalNode, workload: &Workload) -> anyhow::Result<()
     // Another session, with another limit, may have started the node.
     node.client().ensure_running()?;
     let limit = pid_file::read(node.home().dir()).and_then(FileLimit::of_process);
-    limit.map_or(Ok(()), |limit| limit.check(workload))
+    limit.map_or(Ok(()), |limit| Ok(limit.check(workload)?))
 }
 
 fn check_cgroup(node: &LocalNode, workload: &Workload) -> anyhow::Result<()> {

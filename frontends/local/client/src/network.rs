@@ -60,7 +60,7 @@ pub fn warn(node: &LocalNode, workload: &Workload) -> anyhow::Result<()> {
     match NetworkSettings::from_env().map(|wanted| wanted.difference(&active)) {
         Ok(None) => {}
         Ok(Some(variable)) => node.note(Note::ProxyChanged { variable }),
-        Err(error) => node.note(Note::InvalidProxy(&*error)),
+        Err(error) => node.note(Note::InvalidProxy(&error)),
     }
 
     if let Some(variable) = external_proxy_variable(workload) {

@@ -150,7 +150,7 @@ fn read_file(secret: &mut Secret, path: &Path, shared: &SharedPaths) -> anyhow::
     }
 
     secret.file = Some(real);
-    read_value(file)
+    Ok(read_value(file)?)
 }
 
 fn read_variable(variable: &str) -> anyhow::Result<SecretValue> {
@@ -158,5 +158,5 @@ fn read_variable(variable: &str) -> anyhow::Result<SecretValue> {
         bail!("the variable is not in nova's environment; export {variable}, or write {variable}@HOST,file=PATH");
     };
 
-    read_value(Zeroizing::new(value.into_vec()).as_slice())
+    Ok(read_value(Zeroizing::new(value.into_vec()).as_slice())?)
 }

@@ -1,13 +1,14 @@
 //! The admin sockets and audit logs of the supervisors and the agent.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
-use nova_agent::admin::client::send_request;
+use nova_agent::admin::client::{ClientError, send_request};
 use nova_agent::admin::{AdminRequest, NodeStatus, SOCKET_NAME};
 use nova_agent::dedicated_state_dir;
 use nova_agent::pods::Phase;
@@ -95,12 +96,12 @@ pub fn instances(home: &Home) -> Vec<Instance> {
 }
 
 /// Sends a request to the embedded agent, without starting the node.
-pub fn request<T: DeserializeOwned>(home: &Home, request: &AdminRequest) -> anyhow::Result<T> {
-    Ok(send_request(&home.join("run"), request)?)
+pub fn request<T: DeserializeOwned>(home: &Home, request: &AdminRequest) -> Result<T, ClientError> {
+    send_request(&home.join("run"), request)
 }
 
 /// Returns the agent's status, without starting the node.
-pub fn status(home: &Home) -> anyhow::Result<NodeStatus> {
+pub fn status(home: &Home) -> Result<NodeStatus, ClientError> {
     request(home, &AdminRequest::Status)
 }
 
@@ -128,7 +129,7 @@ pub fn log_tail(path: &Path, offset: u64) -> String {
 }
 
 /// Calls `probe` until it returns a value, at first every 2 ms and then less often. Returns `None` after `timeout`.
-pub fn poll<T>(timeout: Duration, mut probe: impl FnMut() -> anyhow::Result<Option<T>>) -> anyhow::Result<Option<T>> {
+pub fn poll<T, E>(timeout: Duration, mut probe: impl FnMut() -> Result<Option<T>, E>) -> Result<Option<T>, E> {
     let start = Instant::now();
     loop {
         let value = probe()?;
@@ -137,4 +138,10 @@ pub fn poll<T>(timeout: Duration, mut probe: impl FnMut() -> anyhow::Result<Opti
         }
         thread::sleep((start.elapsed() / 20).clamp(Duration::from_millis(2), Duration::from_millis(100)));
     }
+}
+
+/// Like [`poll`], for a probe that cannot fail.
+pub fn wait_for<T>(timeout: Duration, mut probe: impl FnMut() -> Option<T>) -> Option<T> {
+    let Ok(value) = poll::<T, Infallible>(timeout, || Ok(probe()));
+    value
 }

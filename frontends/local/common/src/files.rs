@@ -35,9 +35,18 @@ struct Session {
     exit_code: Option<u8>,
 }
 
+/// A failure to reach a workload's files.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    #[error(transparent)]
+    Call(#[from] nova_local_api::Error),
+    #[error(transparent)]
+    Session(#[from] io::Error),
+}
+
 impl Files {
     /// Waits until the files of the workload with the pod UID `id` are available, which may take a boot.
-    pub fn open(client: &Client, id: &str) -> anyhow::Result<Self> {
+    pub fn open(client: &Client, id: &str) -> Result<Self, OpenError> {
         let mut first_failure = None;
         loop {
             let Reply { output, connection } = client.call_and_hold(OpenFiles { id: id.to_owned() })?;

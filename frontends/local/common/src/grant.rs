@@ -2,27 +2,77 @@
 
 use std::net::IpAddr;
 
-use anyhow::{Context, bail, ensure};
 use ipnet::IpNet;
 use nova_engine::path::Ambiguity;
 use nova_local_api::{ANY_HOST, Destination, Grant, GrantOption, HTTP_PORT, HTTPS_PORT, Scheme, WorkloadRef};
-use nova_model::host::{Host, parse_port};
+use nova_model::host::{Host, HostError, parse_port};
 
 const ADDRESSES: &str = "addresses=";
 const PODMAN_HOST_ALIAS: &str = "host.containers.internal";
 /// The remedy for a grant to one of this machine's own names or addresses.
 pub const HOST_PORT_REMEDY: &str = "for a server on this machine, allow and call host.docker.internal:PORT";
 
+/// A grant is malformed, or has no rule.
+#[derive(Debug, thiserror::Error)]
+pub enum GrantError {
+    #[error("a method needs a URL that starts with http:// or https://")]
+    MethodWithoutUrl,
+    #[error("the destination is missing")]
+    NoDestination,
+    #[error("{name:?} is not the canonical name of an external host")]
+    NotCanonical { name: String },
+    #[error("{text:?} is not an IP range")]
+    InvalidRange { text: String },
+    #[error("unknown option {word:?}; the options are {ADDRESSES}CIDR, tools=LIST, mcp_methods=LIST, {flags}")]
+    UnknownOption { word: String, flags: String },
+    #[error("MCP tools need the server's URL with its path, such as /mcp or /")]
+    ToolsWithoutPath,
+    #[error("methods, paths and request options need http:// or https://")]
+    NotHttp,
+    #[error("addresses apply only to a host name")]
+    AddressesWithoutHost,
+    #[error("no_credentials and no_get_body apply only to a host name")]
+    FilterWithoutHost,
+    #[error("sni_optional applies only to TCP connections to a host name, without a method or path")]
+    MisplacedSniOptional,
+    #[error("icmp:// takes an IPv4 address or range, without a port")]
+    InvalidIcmp,
+    #[error("call workloads with http://; nova adds mutual TLS. For an app with its own TLS, allow NAME:PORT")]
+    HttpsToWorkload,
+    #[error("UDP between workloads is not supported")]
+    UdpToWorkload,
+    #[error("the port is missing")]
+    NoPort,
+    #[error("inspecting HTTPS needs a host name")]
+    InspectedRange,
+    #[error("inspecting HTTPS needs a host name or a domain")]
+    InspectedAnyHost,
+    #[error("{host} names this machine or a metadata service; {HOST_PORT_REMEDY}")]
+    SpecialHost { host: String },
+    #[error("{text:?} is not an IP range, and a path needs http:// or https://")]
+    PathWithoutUrl { text: String },
+    #[error("a wildcard cannot cover a top-level domain; name a domain, or use '*' for every public host")]
+    TopLevelWildcard,
+    #[error("unknown scheme {name:?}; write HOST:PORT for any protocol over TCP")]
+    UnknownScheme { name: String },
+    #[error("rules do not match a query or fragment, so remove it")]
+    Query,
+    #[error("an IPv6 address needs brackets")]
+    UnbracketedIpv6,
+    #[error(transparent)]
+    Host(#[from] HostError),
+}
+
 /// Parses a grant.
-pub fn parse(text: &str) -> anyhow::Result<Grant> {
+pub fn parse(text: &str) -> Result<Grant, GrantError> {
     let words: Vec<&str> = text.split_whitespace().collect();
     let (methods, target, options) = match words.as_slice() {
         [methods, target, options @ ..] if target.contains("://") => (Some(*methods), *target, options),
         [method, _, ..] if method.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b',') => {
-            bail!("a method needs a URL that starts with http:// or https://")
+            return Err(GrantError::MethodWithoutUrl);
         }
         [target, options @ ..] => (None, *target, options),
-        [] => bail!("the destination is missing"),
+        [] => return Err(GrantError::NoDestination),
     };
 
     let mut grant = parse_target(target)?;
@@ -36,9 +86,11 @@ pub fn parse(text: &str) -> anyhow::Result<Grant> {
 }
 
 /// Checks a grant that did not come from [`parse`].
-pub fn validate(grant: &Grant) -> anyhow::Result<()> {
+pub fn validate(grant: &Grant) -> Result<(), GrantError> {
     if let Destination::Host(name) = &grant.to {
-        ensure!(parse_destination(name)? == grant.to, "{name:?} is not the canonical name of an external host");
+        if parse_destination(name)? != grant.to {
+            return Err(GrantError::NotCanonical { name: name.to_owned() });
+        }
     }
 
     check(grant)
@@ -54,7 +106,7 @@ pub fn option_for(ambiguity: Ambiguity) -> GrantOption {
     }
 }
 
-fn read_option(grant: &mut Grant, word: &str) -> anyhow::Result<()> {
+fn read_option(grant: &mut Grant, word: &str) -> Result<(), GrantError> {
     if let Some((key @ ("tools" | "mcp_methods"), list)) = word.split_once('=') {
         let names = if key == "tools" { &mut grant.tools } else { &mut grant.mcp_methods };
         names.extend(list.split(',').map(str::to_owned));
@@ -63,7 +115,7 @@ fn read_option(grant: &mut Grant, word: &str) -> anyhow::Result<()> {
 
     if let Some(list) = word.strip_prefix(ADDRESSES) {
         for text in list.split(',') {
-            let range = parse_range(text).with_context(|| format!("{text:?} is not an IP range"))?;
+            let range = parse_range(text).ok_or_else(|| GrantError::InvalidRange { text: text.to_owned() })?;
             grant.addresses.insert(range);
         }
         return Ok(());
@@ -71,7 +123,7 @@ fn read_option(grant: &mut Grant, word: &str) -> anyhow::Result<()> {
 
     let Some(option) = GrantOption::ALL.into_iter().find(|option| option.as_str() == word) else {
         let flags = join(GrantOption::ALL, ", ");
-        bail!("unknown option {word:?}; the options are {ADDRESSES}CIDR, tools=LIST, mcp_methods=LIST, {flags}");
+        return Err(GrantError::UnknownOption { word: word.to_owned(), flags });
     };
 
     grant.options.insert(option);
@@ -79,41 +131,46 @@ fn read_option(grant: &mut Grant, word: &str) -> anyhow::Result<()> {
 }
 
 /// Rejects the combinations that have no rule. The compiler checks the rest.
-fn check(grant: &Grant) -> anyhow::Result<()> {
+fn check(grant: &Grant) -> Result<(), GrantError> {
     let is_http = matches!(grant.scheme, Scheme::Http | Scheme::Https);
     let is_host = matches!(grant.to, Destination::Host(_));
-    ensure!(
-        !grant.is_mcp() || grant.path.is_some(),
-        "MCP tools need the server's URL with its path, such as /mcp or /"
-    );
-    ensure!(is_http || !grant.is_inspected(), "methods, paths and request options need http:// or https://");
-    ensure!(is_host || grant.addresses.is_empty(), "addresses apply only to a host name");
-    ensure!(is_host || !grant.is_filtered(), "no_credentials and no_get_body apply only to a host name");
-    ensure!(
-        !grant.options.contains(&GrantOption::SniOptional)
-            || is_host && grant.scheme != Scheme::Udp && !grant.is_inspected(),
-        "sni_optional applies only to TCP connections to a host name, without a method or path"
-    );
+    if grant.is_mcp() && grant.path.is_none() {
+        return Err(GrantError::ToolsWithoutPath);
+    }
+    if !is_http && grant.is_inspected() {
+        return Err(GrantError::NotHttp);
+    }
+    if !is_host && !grant.addresses.is_empty() {
+        return Err(GrantError::AddressesWithoutHost);
+    }
+    if !is_host && grant.is_filtered() {
+        return Err(GrantError::FilterWithoutHost);
+    }
+    if grant.options.contains(&GrantOption::SniOptional)
+        && (!is_host || grant.scheme == Scheme::Udp || grant.is_inspected())
+    {
+        return Err(GrantError::MisplacedSniOptional);
+    }
 
     match (&grant.to, grant.scheme, grant.port) {
         (Destination::Range(IpNet::V4(_)), Scheme::Icmp, None) => Ok(()),
-        (_, Scheme::Icmp, _) => bail!("icmp:// takes an IPv4 address or range, without a port"),
-        (Destination::Workload(_), Scheme::Https, _) => {
-            bail!("call workloads with http://; nova adds mutual TLS. For an app with its own TLS, allow NAME:PORT")
-        }
-        (Destination::Workload(_), Scheme::Udp, _) => bail!("UDP between workloads is not supported"),
-        (Destination::Range(_), _, None) | (_, Scheme::Udp, None) => bail!("the port is missing"),
-        (Destination::Range(_), ..) if grant.intercepts() => bail!("inspecting HTTPS needs a host name"),
-        (to, _, None) if to.is_host_alias() => bail!("the port is missing"),
-        (to, ..) if to.is_any_host() && grant.intercepts() => bail!("inspecting HTTPS needs a host name or a domain"),
+        (_, Scheme::Icmp, _) => Err(GrantError::InvalidIcmp),
+        (Destination::Workload(_), Scheme::Https, _) => Err(GrantError::HttpsToWorkload),
+        (Destination::Workload(_), Scheme::Udp, _) => Err(GrantError::UdpToWorkload),
+        (Destination::Range(_), _, None) | (_, Scheme::Udp, None) => Err(GrantError::NoPort),
+        (Destination::Range(_), ..) if grant.intercepts() => Err(GrantError::InspectedRange),
+        (to, _, None) if to.is_host_alias() => Err(GrantError::NoPort),
+        (to, ..) if to.is_any_host() && grant.intercepts() => Err(GrantError::InspectedAnyHost),
         _ => Ok(()),
     }
 }
 
 /// Classifies a literal host. A name with a single label is a workload.
-pub fn destination_of(host: &Host) -> anyhow::Result<Destination> {
+pub fn destination_of(host: &Host) -> Result<Destination, GrantError> {
     let is_special = host.is_special_name() || host.as_str() == PODMAN_HOST_ALIAS;
-    ensure!(!is_special, "{host} names this machine or a metadata service; {HOST_PORT_REMEDY}");
+    if is_special {
+        return Err(GrantError::SpecialHost { host: host.to_string() });
+    }
 
     Ok(match (host.address(), WorkloadRef::parse(host.as_str())) {
         (Some(address), _) => Destination::Range(address.into()),
@@ -123,23 +180,24 @@ pub fn destination_of(host: &Host) -> anyhow::Result<Destination> {
 }
 
 /// Parses a workload, host name, wildcard or IP range.
-pub fn parse_destination(text: &str) -> anyhow::Result<Destination> {
+pub fn parse_destination(text: &str) -> Result<Destination, GrantError> {
     if let Some(range) = parse_range(text) {
         return Ok(Destination::Range(range));
     }
 
-    ensure!(!text.contains('/'), "{text:?} is not an IP range, and a path needs http:// or https://");
+    if text.contains('/') {
+        return Err(GrantError::PathWithoutUrl { text: text.to_owned() });
+    }
+
     match text.strip_prefix("*.") {
-        Some(domain) if !domain.contains('.') => {
-            bail!("a wildcard cannot cover a top-level domain; name a domain, or use '*' for every public host")
-        }
+        Some(domain) if !domain.contains('.') => Err(GrantError::TopLevelWildcard),
         Some(domain) => Ok(Destination::Host(format!("*.{}", Host::parse(domain)?))),
         None if text == ANY_HOST => Ok(Destination::Host(text.to_owned())),
         None => destination_of(&Host::parse(text)?),
     }
 }
 
-fn parse_target(target: &str) -> anyhow::Result<Grant> {
+fn parse_target(target: &str) -> Result<Grant, GrantError> {
     let (name, rest) = target.split_once("://").unwrap_or(("tcp", target));
     let (scheme, default_port) = match name {
         "tcp" => (Scheme::Tcp, None),
@@ -147,14 +205,16 @@ fn parse_target(target: &str) -> anyhow::Result<Grant> {
         "icmp" => (Scheme::Icmp, None),
         "http" | "ws" => (Scheme::Http, Some(HTTP_PORT)),
         "https" | "wss" => (Scheme::Https, Some(HTTPS_PORT)),
-        _ => bail!("unknown scheme {name:?}; write HOST:PORT for any protocol over TCP"),
+        _ => return Err(GrantError::UnknownScheme { name: name.to_owned() }),
     };
 
     let (authority, path) = match rest.find('/') {
         Some(slash) if default_port.is_some() => rest.split_at(slash),
         _ => (rest, ""),
     };
-    ensure!(!path.contains(['?', '#']), "rules do not match a query or fragment, so remove it");
+    if path.contains(['?', '#']) {
+        return Err(GrantError::Query);
+    }
 
     let (host, port) = match authority.rsplit_once(':') {
         Some((host, port)) if !authority.ends_with(']') => (host, Some(parse_port(port)?)),
@@ -162,10 +222,14 @@ fn parse_target(target: &str) -> anyhow::Result<Grant> {
     };
 
     let bracketed = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
-    ensure!(bracketed.is_some() || !host.contains(':'), "an IPv6 address needs brackets");
+    if bracketed.is_none() && host.contains(':') {
+        return Err(GrantError::UnbracketedIpv6);
+    }
 
     let destination = parse_destination(bracketed.unwrap_or(host))?;
-    ensure!(port.is_some() || name != "tcp" || target == rest, "the port is missing");
+    if port.is_none() && name == "tcp" && target != rest {
+        return Err(GrantError::NoPort);
+    }
 
     let mut grant = Grant::new(scheme, destination, port);
     if !path.is_empty() {

@@ -15,10 +15,10 @@
 //! | `run/`, `guests/` | The node agent's run directory and guest root |
 
 use std::fs::{self, DirBuilder, File};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
 use nix::unistd::geteuid;
 use nova_daemon::files::{self, FileMode, ReplaceOptions};
 use nova_images::store::ImageStore;
@@ -26,7 +26,7 @@ use nova_launcher::Role;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::host::file_system;
+use crate::host::{HostError, file_system};
 
 /// Overrides the location.
 pub const VARIABLE: &str = "NOVA_HOME";
@@ -37,14 +37,59 @@ const MAX_PATH_LEN: usize = 60;
 #[derive(Debug, Clone)]
 pub struct Home(PathBuf);
 
+/// A directory cannot be the state directory.
+#[derive(Debug, thiserror::Error)]
+pub enum HomeError {
+    #[error("no state directory: set NOVA_HOME")]
+    NoLocation,
+    #[error(
+        "{dir} can be modified by other users: run `chmod go-w` on it, or set NOVA_HOME to a directory that you own"
+    )]
+    NotPrivate { dir: PathBuf },
+    #[error("{dir} cannot hold sockets: set NOVA_HOME to a path of at most {MAX_PATH_LEN} bytes, without `,` or `{{`")]
+    InvalidPath { dir: PathBuf },
+    #[error("{0}: {remedy}", remedy = file_system::REMEDY)]
+    Unsuitable(file_system::UnsuitableError),
+    #[error("failed to create {dir}; set NOVA_HOME to a directory that you own: {cause}")]
+    Create { dir: PathBuf, cause: io::Error },
+    #[error(transparent)]
+    State(#[from] StateError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+/// A failure to read or change the files in the state directory.
+#[derive(Debug, thiserror::Error)]
+pub enum StateError {
+    #[error("failed to {action} {path}: {cause}")]
+    File { action: &'static str, path: PathBuf, cause: io::Error },
+    #[error("failed to read {path}; repair or delete the file: {cause}")]
+    Unreadable { path: PathBuf, cause: io::Error },
+    #[error("{damage}")]
+    DamagedRecord { damage: String },
+    #[error(transparent)]
+    Host(#[from] HostError),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+impl StateError {
+    /// Returns a function that adds the verb `action` and the path to an I/O error.
+    pub fn file(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+        move |cause| Self::File { action, path: path.to_owned(), cause }
+    }
+}
+
 impl Home {
     /// Opens the directory, creating it on first use.
-    pub fn open() -> anyhow::Result<Self> {
+    pub fn open() -> Result<Self, HomeError> {
         Self::at(&Self::locate()?)
     }
 
     /// Returns the path of the directory, which may not exist.
-    pub fn locate() -> anyhow::Result<PathBuf> {
+    pub fn locate() -> Result<PathBuf, HomeError> {
         let variable = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
         if let Some(dir) = variable(VARIABLE) {
             return Ok(dir);
@@ -56,33 +101,29 @@ impl Home {
             return Ok(dir.join("nova"));
         }
 
-        let dir = variable("HOME").context("no state directory: set NOVA_HOME")?;
+        let dir = variable("HOME").ok_or(HomeError::NoLocation)?;
         Ok(dir.join(".local/share/nova"))
     }
 
-    pub fn at(dir: &Path) -> anyhow::Result<Self> {
-        let context = || format!("failed to create {}; set NOVA_HOME to a directory that you own", dir.display());
-
-        if let Err(error) = file_system::check(dir) {
-            bail!("{error}: {}", file_system::REMEDY);
-        }
+    pub fn at(dir: &Path) -> Result<Self, HomeError> {
+        file_system::check(dir).map_err(HomeError::Unsuitable)?;
 
         // The packaged daemons run as other users, and keep their state below the default of root.
         let mode = if geteuid().is_root() { 0o711 } else { 0o700 };
-        DirBuilder::new().recursive(true).mode(mode).create(dir).with_context(context)?;
-        let dir = dir.canonicalize().with_context(context)?;
+        DirBuilder::new()
+            .recursive(true)
+            .mode(mode)
+            .create(dir)
+            .map_err(|cause| HomeError::Create { dir: dir.to_owned(), cause })?;
+        let dir = dir.canonicalize().map_err(|cause| HomeError::Create { dir: dir.to_owned(), cause })?;
 
         let metadata = fs::metadata(&dir)?;
-        ensure!(
-            metadata.uid() == geteuid().as_raw() && metadata.mode() & 0o022 == 0,
-            "{} can be modified by other users: run `chmod go-w` on it, or set NOVA_HOME to a directory that you own",
-            dir.display()
-        );
-        ensure!(
-            dir.to_str().is_some_and(|path| path.len() <= MAX_PATH_LEN && !path.contains([',', '{'])),
-            "{} cannot hold sockets: set NOVA_HOME to a path of at most {MAX_PATH_LEN} bytes, without `,` or `{{`",
-            dir.display()
-        );
+        if metadata.uid() != geteuid().as_raw() || metadata.mode() & 0o022 != 0 {
+            return Err(HomeError::NotPrivate { dir });
+        }
+        if !dir.to_str().is_some_and(|path| path.len() <= MAX_PATH_LEN && !path.contains([',', '{'])) {
+            return Err(HomeError::InvalidPath { dir });
+        }
 
         for private in ["workloads", "profiles", "node"] {
             create_private_dir(&dir.join(private))?;
@@ -124,16 +165,18 @@ impl Home {
     }
 
     /// Reads a JSON file, or returns the default if there is none.
-    pub fn read_json<T: DeserializeOwned + Default>(&self, name: &str) -> anyhow::Result<T> {
-        let context = || format!("failed to read {}; repair or delete the file", self.join(name).display());
-        match fs::read(self.join(name)) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(T::default()),
-            Err(error) => Err(error).with_context(context),
-            Ok(text) => serde_json::from_slice(&text).with_context(context),
+    pub fn read_json<T: DeserializeOwned + Default>(&self, name: &str) -> Result<T, StateError> {
+        let path = self.join(name);
+        match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),
+            Err(cause) => Err(StateError::Unreadable { path, cause }),
+            Ok(text) => {
+                serde_json::from_slice(&text).map_err(|cause| StateError::Unreadable { path, cause: cause.into() })
+            }
         }
     }
 
-    pub fn write_json(&self, _lock: &StateLock, name: &str, value: &impl Serialize) -> anyhow::Result<()> {
+    pub fn write_json(&self, _lock: &StateLock, name: &str, value: &impl Serialize) -> Result<(), StateError> {
         let json = serde_json::to_vec_pretty(value)?;
         write_private(&self.join(name), &json)?;
         Ok(())
@@ -141,12 +184,11 @@ impl Home {
 
     /// Waits for exclusive access to the images, volumes, profiles and approvals. The daemon holds it while it adds or
     /// deletes a record, so that no command deletes the files of a new workload.
-    pub fn lock(&self) -> anyhow::Result<StateLock> {
+    pub fn lock(&self) -> Result<StateLock, StateError> {
         let path = self.join("node/state.lock");
-        let context = || format!("failed to lock {}", path.display());
 
-        let file = File::create(&path).with_context(context)?;
-        file.lock().with_context(context)?;
+        let file = File::create(&path).map_err(StateError::file("lock", &path))?;
+        file.lock().map_err(StateError::file("lock", &path))?;
         Ok(StateLock { _file: file })
     }
 }
@@ -157,39 +199,38 @@ pub struct StateLock {
     _file: File,
 }
 
-pub fn create_private_dir(dir: &Path) -> anyhow::Result<()> {
+pub fn create_private_dir(dir: &Path) -> Result<(), StateError> {
     let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
-    created.with_context(|| format!("failed to create {}", dir.display()))
+    created.map_err(StateError::file("create", dir))
 }
 
 /// Creates a directory for a supervisor's jail.
-pub fn create_supervisor_dir(dir: &Path) -> anyhow::Result<()> {
+pub fn create_supervisor_dir(dir: &Path) -> Result<(), StateError> {
     create_private_dir(dir)?;
     give_to_supervisors(dir)
 }
 
 /// Makes the supervisors' user the owner of `path` and its contents. Only on a root node do they have their own user.
-pub fn give_to_supervisors(path: &Path) -> anyhow::Result<()> {
+pub fn give_to_supervisors(path: &Path) -> Result<(), StateError> {
     let Some(user) = Role::Supervisor.default_user() else { return Ok(()) };
-    let context = || format!("failed to change the owner of {}", path.display());
 
-    let metadata = path.symlink_metadata().with_context(context)?;
+    let metadata = path.symlink_metadata().map_err(StateError::file("change the owner of", path))?;
     if metadata.uid() == user {
         return Ok(());
     }
 
     // The directory comes last, so that no supervisor can change it meanwhile.
     if metadata.is_dir() {
-        for entry in fs::read_dir(path).with_context(context)? {
+        for entry in fs::read_dir(path).map_err(StateError::file("change the owner of", path))? {
             give_to_supervisors(&entry?.path())?;
         }
     }
-    lchown(path, Some(user), Some(user)).with_context(context)
+    lchown(path, Some(user), Some(user)).map_err(StateError::file("change the owner of", path))
 }
 
 /// Atomically and durably replaces `path` with a file of mode 0600, which belongs to the supervisors if its directory
 /// does. Returns whether the contents changed.
-pub fn write_private(path: &Path, contents: &[u8]) -> anyhow::Result<bool> {
+pub fn write_private(path: &Path, contents: &[u8]) -> Result<bool, StateError> {
     if fs::read(path).is_ok_and(|current| current == contents) {
         return Ok(false);
     }
@@ -198,6 +239,6 @@ pub fn write_private(path: &Path, contents: &[u8]) -> anyhow::Result<bool> {
     let user = Role::Supervisor.default_user().filter(|user| Some(*user) == dir_owner);
 
     let options = ReplaceOptions { mode: FileMode::Exact(0o600), owner: user.zip(user), ..Default::default() };
-    files::replace(path, contents, options).with_context(|| format!("failed to write {}", path.display()))?;
+    files::replace(path, contents, options).map_err(StateError::file("write", path))?;
     Ok(true)
 }

@@ -8,11 +8,14 @@
 //! | A workload's settings | [`compat`], [`grant`], [`names`], [`secret`], [`shares`] |
 //! | Their translation | [`pod`], [`rules`] |
 //! | The host | [`host`], [`network`] |
+//!
+//! An error's message includes its cause, since the API and the node's notes carry it as one string.
 
 pub mod admin;
 pub mod client;
 pub mod compat;
 pub mod disk;
+mod error_codes;
 pub mod files;
 pub mod grant;
 pub mod hints;

@@ -6,9 +6,8 @@
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use anyhow::{Context, ensure};
 use nova_local_api::{Destination, Grant, Scheme, Scope, Workload, WorkloadRef};
-use nova_model::host::Host;
+use nova_model::host::{Host, HostError};
 use nova_proto::container::HOST_ALIAS;
 
 /// Top-level domains that have no public hosts.
@@ -19,6 +18,15 @@ pub(crate) struct Directory<'a> {
     workloads: Vec<&'a Workload>,
     /// Positions in `workloads`, by project and by each of [`own_names`].
     by_name: HashMap<(Option<&'a str>, &'a str), Vec<usize>>,
+}
+
+/// A name cannot be the alias of a workload.
+#[derive(Debug, thiserror::Error)]
+pub enum AliasError {
+    #[error("{text:?} is not a host name: {cause}")]
+    Invalid { text: String, cause: HostError },
+    #[error("the name {host} is reserved")]
+    Reserved { host: String },
 }
 
 impl<'a> Directory<'a> {
@@ -94,10 +102,12 @@ pub fn parse(text: &str) -> Result<String, &'static str> {
 }
 
 /// Returns the canonical form of a further host name for a workload.
-pub fn parse_alias(text: &str) -> anyhow::Result<String> {
-    let host = Host::parse(text).with_context(|| format!("{text:?} is not a host name"))?;
+pub fn parse_alias(text: &str) -> Result<String, AliasError> {
+    let host = Host::parse(text).map_err(|cause| AliasError::Invalid { text: text.to_owned(), cause })?;
     let is_reserved = host.address().is_some() || host.is_special_name() || host.as_str().ends_with(".nova");
-    ensure!(!is_reserved && host.as_str() != HOST_ALIAS, "the name {host} is reserved");
+    if is_reserved || host.as_str() == HOST_ALIAS {
+        return Err(AliasError::Reserved { host: host.to_string() });
+    }
     Ok(host.to_string())
 }
 

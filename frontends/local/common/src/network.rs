@@ -5,16 +5,16 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::str::Utf8Error;
 
-use anyhow::{Context, anyhow, ensure};
 use ipnet::IpNet;
-use nova_model::host::{Authority, Host};
+use nova_model::host::{Authority, Host, HostError};
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
 use crate::admin::Instance;
-use crate::home::{Home, write_private};
+use crate::home::{Home, StateError, write_private};
 
 /// Set to `1` if the proxy or VPN itself keeps `'*'` away from the intranet.
 pub const TRUST_VARIABLE: &str = "NOVA_TRUST_PROXY";
@@ -51,12 +51,40 @@ pub struct Proxy {
     pub login: Option<String>,
 }
 
+/// A failure to take the network settings from the environment.
+#[derive(Debug, thiserror::Error)]
+pub enum NetworkError {
+    #[error("cannot use HTTPS_PROXY: {0}; set it to http://[USER:PASSWORD@]HOST:PORT, or unset it to connect directly")]
+    Proxy(ProxyError),
+    #[error(transparent)]
+    State(#[from] StateError),
+}
+
+/// A proxy's URL is invalid. No variant quotes it, since it may have a password.
+#[derive(Debug, thiserror::Error)]
+pub enum ProxyError {
+    #[error("only HTTP proxies are supported")]
+    UnsupportedScheme,
+    #[error("it has a path, or a password that is not percent-encoded")]
+    HasPath,
+    #[error("the port is invalid")]
+    InvalidPort,
+    #[error("the login is too long, or has invalid characters")]
+    InvalidLogin,
+    #[error(transparent)]
+    Url(#[from] url::ParseError),
+    #[error(transparent)]
+    Host(#[from] HostError),
+    #[error(transparent)]
+    Encoding(#[from] Utf8Error),
+}
+
 impl NetworkSettings {
     /// Reads the environment of this process.
     ///
     /// # Errors
     /// Fails if the proxy's URL is invalid or unsupported.
-    pub fn from_env() -> anyhow::Result<Self> {
+    pub fn from_env() -> Result<Self, NetworkError> {
         let mut settings = Self {
             trusts_proxy: variable(TRUST_VARIABLE).is_some_and(|value| value == "1"),
             cert_file: variable("SSL_CERT_FILE"),
@@ -68,8 +96,7 @@ impl NetworkSettings {
         if let Some(url) = PROXY_VARIABLES.into_iter().find_map(variable)
             && no_proxy.trim() != "*"
         {
-            let remedy = "set it to http://[USER:PASSWORD@]HOST:PORT, or unset it to connect directly";
-            let proxy = Proxy::parse(&url).map_err(|error| anyhow!("cannot use HTTPS_PROXY: {error}; {remedy}"))?;
+            let proxy = Proxy::parse(&url).map_err(NetworkError::Proxy)?;
 
             settings.proxy = Some(proxy);
             settings.direct = parse_no_proxy(&no_proxy);
@@ -79,15 +106,15 @@ impl NetworkSettings {
     }
 
     /// Returns the settings with which the node was last started.
-    pub fn load(home: &Home) -> anyhow::Result<Self> {
+    pub fn load(home: &Home) -> Result<Self, StateError> {
         home.read_json(RECORD)
     }
 
     /// Saves the settings of this process for a daemon that is about to start.
-    pub(crate) fn capture(home: &Home) -> anyhow::Result<()> {
+    pub(crate) fn capture(home: &Home) -> Result<(), NetworkError> {
         // Supervisors outlive a killed daemon, and keep their configuration.
         if !Instance::shared(home).is_listening() {
-            let json = serde_json::to_vec(&Self::from_env()?)?;
+            let json = serde_json::to_vec(&Self::from_env()?).map_err(StateError::Json)?;
             write_private(&home.join(RECORD), &json)?;
         }
         Ok(())
@@ -110,17 +137,21 @@ impl NetworkSettings {
 
 impl Proxy {
     /// Parses `[SCHEME://][USER[:PASSWORD]@]HOST[:PORT]`. Errors never quote `text`.
-    pub fn parse(text: &str) -> anyhow::Result<Self> {
+    pub fn parse(text: &str) -> Result<Self, ProxyError> {
         let scheme = if text.contains("://") { "" } else { "http://" };
         let url = Url::parse(&format!("{scheme}{}", text.trim()))?;
-        ensure!(matches!(url.scheme(), "http" | "https"), "only HTTP proxies are supported");
+        if !matches!(url.scheme(), "http" | "https") {
+            return Err(ProxyError::UnsupportedScheme);
+        }
 
         // Otherwise, part of a password with `/`, `?` or `#` would be taken for the host, and displayed.
         let has_only_authority = url.path() == "/" && url.query().is_none() && url.fragment().is_none();
-        ensure!(has_only_authority, "it has a path, or a password that is not percent-encoded");
+        if !has_only_authority {
+            return Err(ProxyError::HasPath);
+        }
 
         let authority = Authority::parse(url.host_str().unwrap_or_default())?;
-        let port = url.port_or_known_default().filter(|port| *port != 0).context("the port is invalid")?;
+        let port = url.port_or_known_default().filter(|port| *port != 0).ok_or(ProxyError::InvalidPort)?;
         Ok(Self { is_tls: url.scheme() == "https", host: authority.host().to_string(), port, login: login(&url)? })
     }
 }
@@ -137,7 +168,7 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-fn login(url: &Url) -> anyhow::Result<Option<String>> {
+fn login(url: &Url) -> Result<Option<String>, ProxyError> {
     if url.username().is_empty() {
         return Ok(None);
     }
@@ -145,7 +176,9 @@ fn login(url: &Url) -> anyhow::Result<Option<String>> {
     let encoded = format!("{}:{}", url.username(), url.password().unwrap_or_default());
     let login = percent_decode_str(&encoded).decode_utf8()?;
     let is_valid = login.len() <= MAX_LOGIN_LEN && !login.starts_with(':') && !login.contains(char::is_control);
-    ensure!(is_valid, "the login is too long, or has invalid characters");
+    if !is_valid {
+        return Err(ProxyError::InvalidLogin);
+    }
 
     Ok(Some(login.into_owned()))
 }

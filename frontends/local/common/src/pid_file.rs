@@ -5,10 +5,8 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::Context;
-
-use crate::admin::poll;
-use crate::home::Home;
+use crate::admin::wait_for;
+use crate::home::{Home, StateError};
 use crate::trash;
 
 const PATH: &str = "node/node.pid";
@@ -28,27 +26,31 @@ pub fn is_stopped(home: &Home) -> bool {
 }
 
 /// Locks and writes the file. Returns `None` if another daemon is running.
-pub fn acquire(home: &Home) -> anyhow::Result<Option<File>> {
+pub fn acquire(home: &Home) -> Result<Option<File>, StateError> {
     let path = home.join(PATH);
-    let context = || format!("failed to write {}", path.display());
 
-    let mut file = File::options().create(true).write(true).truncate(false).open(&path).with_context(context)?;
-    if poll(LOCK_TIMEOUT, || Ok(file.try_lock().ok()))?.is_none() {
+    let mut file = File::options()
+        .create(true)
+        .write(true)
+        .truncate(false)
+        .open(&path)
+        .map_err(StateError::file("write", &path))?;
+    if wait_for(LOCK_TIMEOUT, || file.try_lock().ok()).is_none() {
         return Ok(None);
     }
 
-    file.set_len(0).with_context(context)?;
-    file.write_all(std::process::id().to_string().as_bytes()).with_context(context)?;
+    file.set_len(0).map_err(StateError::file("write", &path))?;
+    file.write_all(std::process::id().to_string().as_bytes()).map_err(StateError::file("write", &path))?;
     Ok(Some(file))
 }
 
 /// Marks the node as stopped. The caller holds the lock.
-pub fn remove(home: &Home) -> anyhow::Result<()> {
+pub fn remove(home: &Home) -> Result<(), StateError> {
     trash::remove_tree(&home.join(PATH))
 }
 
 /// Marks the node as stopped, unless a daemon has just started.
-pub(crate) fn remove_stale(home: &Home) -> anyhow::Result<()> {
+pub(crate) fn remove_stale(home: &Home) -> Result<(), StateError> {
     // Clients hold this lock while they start a daemon.
     let lock = File::open(home.join("node"))?;
     lock.lock()?;

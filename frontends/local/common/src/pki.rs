@@ -12,7 +12,7 @@ const CA_LIFETIME: Duration = DAY.saturating_mul(20 * 365);
 
 /// Issues one client certificate from a new CA, whose key is then discarded. Returns the CA's PEM, the certificate and
 /// its key.
-pub fn issue_with_new_ca(name: &str, spiffe_id: &str) -> anyhow::Result<(String, Certificate, KeyPair)> {
+pub fn issue_with_new_ca(name: &str, spiffe_id: &str) -> Result<(String, Certificate, KeyPair), rcgen::Error> {
     let ca_key = KeyPair::generate()?;
     let ca = ca_params(&format!("nova {name} CA"));
     // The key does not outlive this process, so the certificate need not expire sooner than its CA.

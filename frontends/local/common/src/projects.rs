@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::home::{Home, StateLock};
+use crate::home::{Home, StateError, StateLock};
 
 const RECORD: &str = "projects.json";
 
@@ -15,11 +15,11 @@ const RECORD: &str = "projects.json";
 pub struct ProjectDirs(BTreeMap<String, PathBuf>);
 
 impl ProjectDirs {
-    pub fn load(home: &Home) -> anyhow::Result<Self> {
+    pub fn load(home: &Home) -> Result<Self, StateError> {
         home.read_json(RECORD)
     }
 
-    pub fn set(home: &Home, lock: &StateLock, project: &str, dir: &Path) -> anyhow::Result<()> {
+    pub fn set(home: &Home, lock: &StateLock, project: &str, dir: &Path) -> Result<(), StateError> {
         let mut dirs = Self::load(home)?;
         dirs.0.insert(project.to_owned(), dir.to_owned());
         home.write_json(lock, RECORD, &dirs)

@@ -7,19 +7,29 @@ use std::io::{self, ErrorKind};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
 use nova_local_api::Workload;
 
 use crate::grant::join;
-use crate::home::{Home, write_private};
+use crate::home::{Home, StateError, write_private};
 use crate::projects::ProjectDirs;
 use crate::trash;
 
 /// The extension of a record that is being removed. Renaming a file needs no free space.
 const REMOVED: &str = "removed";
 
+/// A failure to find the workload that the user has named.
+#[derive(Debug, thiserror::Error)]
+pub enum LookupError {
+    #[error("no workload {name:?}: see `nova ps --all`")]
+    NotFound { name: String },
+    #[error("{name} is ambiguous: use {choices}")]
+    Ambiguous { name: String, choices: String },
+    #[error(transparent)]
+    State(#[from] StateError),
+}
+
 /// Returns all records, oldest first, including those being removed.
-pub fn all(home: &Home) -> anyhow::Result<Vec<Workload>> {
+pub fn all(home: &Home) -> Result<Vec<Workload>, StateError> {
     let mut workloads = Vec::new();
     for entry in fs::read_dir(home.join("workloads"))? {
         let path = entry?.path();
@@ -28,7 +38,7 @@ pub fn all(home: &Home) -> anyhow::Result<Vec<Workload>> {
         let text = match fs::read(&path) {
             // The daemon has just removed it.
             Err(error) if error.kind() == ErrorKind::NotFound => continue,
-            text => text.with_context(|| format!("failed to read {}", path.display()))?,
+            text => text.map_err(StateError::file("read", &path))?,
         };
 
         let pod_uid = path.file_stem().unwrap_or_default().to_string_lossy();
@@ -43,14 +53,16 @@ pub fn all(home: &Home) -> anyhow::Result<Vec<Workload>> {
     Ok(workloads)
 }
 
-fn parse(text: &[u8], pod_uid: &str) -> anyhow::Result<Workload> {
+fn parse(text: &[u8], pod_uid: &str) -> Result<Workload, serde_json::Error> {
     let workload: Workload = serde_json::from_slice(text)?;
-    ensure!(workload.pod_uid == pod_uid && !workload.name.is_empty(), "no name, or the wrong ID");
+    if workload.pod_uid != pod_uid || workload.name.is_empty() {
+        return Err(serde::de::Error::custom("no name, or the wrong ID"));
+    }
     Ok(workload)
 }
 
 /// Rebuilds enough of a damaged record to list, stop and remove the workload.
-fn recover(home: &Home, pod_uid: &str, path: &Path, error: &anyhow::Error) -> Workload {
+fn recover(home: &Home, pod_uid: &str, path: &Path, error: &serde_json::Error) -> Workload {
     let mut workload = Workload { name: pod_uid.to_owned(), pod_uid: pod_uid.to_owned(), ..Workload::default() };
     if let Some(pod) = nova_agent::pods::stored_spec(&home.join("run"), pod_uid) {
         let address = pod.workload_ip.parse().unwrap_or(Ipv4Addr::UNSPECIFIED);
@@ -73,24 +85,24 @@ fn recover(home: &Home, pod_uid: &str, path: &Path, error: &anyhow::Error) -> Wo
 }
 
 /// Returns the records that need their image and volumes. A removal on a full disk releases these early.
-pub fn with_storage(home: &Home) -> anyhow::Result<Vec<Workload>> {
+pub fn with_storage(home: &Home) -> Result<Vec<Workload>, StateError> {
     let has_storage = |workload: &Workload| !workload.is_removed || home.container_dir(&workload.pod_uid).exists();
     Ok(all(home)?.into_iter().filter(has_storage).collect())
 }
 
 /// Returns the records that are not being removed, oldest first.
-pub fn list(home: &Home) -> anyhow::Result<Vec<Workload>> {
+pub fn list(home: &Home) -> Result<Vec<Workload>, StateError> {
     Ok(all(home)?.into_iter().filter(|workload| !workload.is_removed).collect())
 }
 
 /// Like [`lookup`], and fails if there is none.
-pub fn find(home: &Home, name: &str) -> anyhow::Result<Workload> {
+pub fn find(home: &Home, name: &str) -> Result<Workload, LookupError> {
     find_in(home, &list(home)?, name)
 }
 
 /// Like [`find`], among records that have been read.
-pub fn find_in(home: &Home, all: &[Workload], name: &str) -> anyhow::Result<Workload> {
-    select(home, all, name)?.with_context(|| format!("no workload {name:?}: see `nova ps --all`"))
+pub fn find_in(home: &Home, all: &[Workload], name: &str) -> Result<Workload, LookupError> {
+    select(home, all, name)?.ok_or_else(|| LookupError::NotFound { name: name.to_owned() })
 }
 
 /// Returns the workload with this name or pod UID, or else the service of this name. In a project's directory,
@@ -98,12 +110,12 @@ pub fn find_in(home: &Home, all: &[Workload], name: &str) -> anyhow::Result<Work
 ///
 /// # Errors
 /// Fails if the name is ambiguous.
-pub fn lookup(home: &Home, name: &str) -> anyhow::Result<Option<Workload>> {
+pub fn lookup(home: &Home, name: &str) -> Result<Option<Workload>, LookupError> {
     select(home, &list(home)?, name)
 }
 
 /// Like [`lookup`], among records that have been read.
-pub fn select(home: &Home, all: &[Workload], name: &str) -> anyhow::Result<Option<Workload>> {
+pub fn select(home: &Home, all: &[Workload], name: &str) -> Result<Option<Workload>, LookupError> {
     let exact = all.iter().find(|workload| workload.pod_uid == name);
     let exact = exact.or_else(|| all.iter().find(|workload| workload.name == name));
     if exact.is_some_and(|workload| workload.project.is_none() || workload.pod_uid == name) {
@@ -126,14 +138,14 @@ pub fn select(home: &Home, all: &[Workload], name: &str) -> anyhow::Result<Optio
 
     if found.len() > 1 {
         let choices = found.iter().map(|it| if it.name == name { &it.pod_uid } else { &it.name });
-        bail!("{name} is ambiguous: use {}", join(choices, " or "));
+        return Err(LookupError::Ambiguous { name: name.to_owned(), choices: join(choices, " or ") });
     }
 
     Ok(found.into_iter().next().cloned())
 }
 
 /// Like [`select`], but accepts the name of a service only in its project's directory.
-pub fn select_nearby(home: &Home, all: &[Workload], name: &str) -> anyhow::Result<Option<Workload>> {
+pub fn select_nearby(home: &Home, all: &[Workload], name: &str) -> Result<Option<Workload>, LookupError> {
     let dirs = ProjectDirs::load(home)?;
     let is_exact = all.iter().any(|it| it.name == name || it.pod_uid == name || has_container_name(it, name));
     if is_exact || !dirs.current().is_empty() { select(home, all, name) } else { Ok(None) }
@@ -149,9 +161,9 @@ fn is_in(workload: &Workload, projects: &[&str]) -> bool {
 }
 
 /// Writes the record.
-pub fn save(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+pub fn save(home: &Home, workload: &Workload) -> Result<(), StateError> {
     if let Some(damage) = &workload.damage {
-        bail!("{damage}");
+        return Err(StateError::DamagedRecord { damage: damage.clone() });
     }
 
     let path = if workload.is_removed { removed_path(home, workload) } else { path(home, workload) };
@@ -161,19 +173,19 @@ pub fn save(home: &Home, workload: &Workload) -> anyhow::Result<()> {
 }
 
 /// Durably marks the saved record as removed, or clears the mark.
-pub fn set_removed(home: &Home, workload: &Workload, is_removed: bool) -> anyhow::Result<()> {
+pub fn set_removed(home: &Home, workload: &Workload, is_removed: bool) -> Result<(), StateError> {
     let live = path(home, workload);
     let removed = removed_path(home, workload);
     let (from, to) = if is_removed { (live, removed) } else { (removed, live) };
 
     match rename_record(home, &from, &to) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        renamed => renamed.with_context(|| format!("failed to rename {}", from.display())),
+        renamed => renamed.map_err(StateError::file("rename", &from)),
     }
 }
 
 /// Deletes a record that is marked as removed.
-pub fn delete(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+pub fn delete(home: &Home, workload: &Workload) -> Result<(), StateError> {
     trash::remove_tree(&removed_path(home, workload))
 }
 

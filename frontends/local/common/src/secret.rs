@@ -2,13 +2,12 @@
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
 use nova_local_api::{Secret, WatchedFile, Workload};
 use zeroize::Zeroizing;
 
-use crate::home::Home;
+use crate::home::{Home, StateError};
 use crate::rules::plan;
 use crate::shares::{self, SharedPaths};
 
@@ -23,11 +22,37 @@ const GIT_CONFIG_VARIABLE: &str = "GIT_CONFIG_PARAMETERS";
 /// The value of a secret.
 pub type SecretValue = Zeroizing<Vec<u8>>;
 
+/// A secret has no valid value, or its file is unsafe.
+#[derive(Debug, thiserror::Error)]
+pub enum SecretError {
+    #[error("the value is empty")]
+    Empty,
+    #[error(
+        "the value must be one line of at most {MAX_VALUE_LEN} printable ASCII characters, since it is sent in a header"
+    )]
+    InvalidValue,
+    #[error("a share has a secret of {owner}: {cause}")]
+    ExposesOther { owner: String, cause: Box<SecretError> },
+    #[error("{path} now leads to {real}, through a symlink in a checkout: restore it, or create the workload again")]
+    Redirected { path: PathBuf, real: PathBuf },
+    #[error("failed to open {path}: {cause}")]
+    Open { path: PathBuf, cause: io::Error },
+    #[error(
+        "{workload} could read and replace the secret in {path} through the writable share {share}: move the file \
+         out of it"
+    )]
+    Shared { workload: String, path: PathBuf, share: PathBuf },
+    #[error(transparent)]
+    State(#[from] StateError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
 /// Reads a value, without its final line break.
 ///
 /// # Errors
 /// Fails unless it is one non-empty line of at most 16 KiB of printable ASCII.
-pub fn read_value(source: impl Read) -> anyhow::Result<SecretValue> {
+pub fn read_value(source: impl Read) -> Result<SecretValue, SecretError> {
     let mut value = Zeroizing::new(Vec::with_capacity(MAX_READ_LEN));
     io::copy(&mut source.take(MAX_READ_LEN as u64), &mut *value)?;
 
@@ -35,11 +60,12 @@ pub fn read_value(source: impl Read) -> anyhow::Result<SecretValue> {
         value.pop_if(|last| *last == terminator);
     }
 
-    ensure!(!value.is_empty(), "the value is empty");
-    ensure!(
-        value.len() <= MAX_VALUE_LEN && value.iter().all(|byte| (b' '..=b'~').contains(byte)),
-        "the value must be one line of at most {MAX_VALUE_LEN} printable ASCII characters, since it is sent in a header"
-    );
+    if value.is_empty() {
+        return Err(SecretError::Empty);
+    }
+    if value.len() > MAX_VALUE_LEN || !value.iter().all(|byte| (b' '..=b'~').contains(byte)) {
+        return Err(SecretError::InvalidValue);
+    }
     Ok(value)
 }
 
@@ -68,7 +94,7 @@ pub fn configure_git(workload: &mut Workload) {
 }
 
 /// Checks that `workload` cannot write to the file of any secret, and that `others` cannot write to its own.
-pub fn check_files(workload: &Workload, others: &[&Workload]) -> anyhow::Result<()> {
+pub fn check_files(workload: &Workload, others: &[&Workload]) -> Result<(), SecretError> {
     for path in files(workload) {
         check_not_shared(path, &[workload])?;
         check_not_shared(path, others)?;
@@ -76,7 +102,8 @@ pub fn check_files(workload: &Workload, others: &[&Workload]) -> anyhow::Result<
 
     for other in others {
         for path in files(other) {
-            check_not_shared(path, &[workload]).with_context(|| format!("a share has a secret of {}", other.name))?;
+            check_not_shared(path, &[workload])
+                .map_err(|cause| SecretError::ExposesOther { owner: other.name.clone(), cause: Box::new(cause) })?;
         }
     }
     Ok(())
@@ -91,20 +118,17 @@ pub fn reopen(
     first_read: Option<&Path>,
     owner: &Workload,
     all: &[&Workload],
-) -> anyhow::Result<File> {
+) -> Result<File, SecretError> {
     let shared = SharedPaths::load(home)?.with_work_dir(&file.work_dir).with_mounts(&owner.guest.mounts);
     let real = shared.resolve(&file.path)?;
     check_not_shared(&real, all)?;
 
     // A `git pull` can point a symlink at the project's `.env`.
-    ensure!(
-        first_read == Some(&real) || !shared.has_untrusted_link(&file.path)?,
-        "{} now leads to {}, through a symlink in a checkout: restore it, or create the workload again",
-        file.path.display(),
-        real.display()
-    );
+    if first_read != Some(&real) && shared.has_untrusted_link(&file.path)? {
+        return Err(SecretError::Redirected { path: file.path.clone(), real });
+    }
 
-    shares::open_regular(&real).with_context(|| format!("failed to open {}", real.display()))
+    shares::open_regular(&real).map_err(|cause| SecretError::Open { path: real, cause })
 }
 
 /// Returns the real paths from which the workload's secrets were first read.
@@ -113,15 +137,14 @@ pub fn files(workload: &Workload) -> impl Iterator<Item = &Path> {
 }
 
 /// A workload that can replace a secret can have requests sent with an attacker's key.
-fn check_not_shared(real: &Path, workloads: &[&Workload]) -> anyhow::Result<()> {
+fn check_not_shared(real: &Path, workloads: &[&Workload]) -> Result<(), SecretError> {
     for workload in workloads {
         if let Some(share) = workload.writable_shares().find(|share| real.starts_with(share)) {
-            bail!(
-                "{} could read and replace the secret in {} through the writable share {}: move the file out of it",
-                workload.name,
-                real.display(),
-                share.display()
-            );
+            return Err(SecretError::Shared {
+                workload: workload.name.clone(),
+                path: real.to_owned(),
+                share: share.to_owned(),
+            });
         }
     }
     Ok(())

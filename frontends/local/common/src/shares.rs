@@ -9,13 +9,12 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
-use anyhow::Context;
 use nova_daemon::files::{parent_dir, read_bounded};
 use nova_model::spec::MountSpec;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, mkdirat, openat2};
 use rustix::io::Errno;
 
-use crate::home::{Home, StateLock};
+use crate::home::{Home, StateError, StateLock};
 
 const RECORD: &str = "shares.json";
 /// Linux's `MAXSYMLINKS`.
@@ -41,8 +40,17 @@ pub struct SharedPaths {
     state_dir: Option<PathBuf>,
 }
 
+/// The host path of a mount cannot be resolved safely.
+#[derive(Debug, thiserror::Error)]
+pub enum ShareError {
+    #[error("failed to expand ~: HOME is not set: {cause}")]
+    NoHome { cause: std::env::VarError },
+    #[error("cannot share {path}: {cause}")]
+    Unsafe { path: String, cause: io::Error },
+}
+
 impl SharedPaths {
-    pub fn load(home: &Home) -> anyhow::Result<Self> {
+    pub fn load(home: &Home) -> Result<Self, StateError> {
         // A deleted working directory contains nothing.
         let work_dir = std::env::current_dir().unwrap_or_default();
         Ok(Self {
@@ -86,7 +94,7 @@ impl SharedPaths {
         home: &Home,
         lock: &StateLock,
         paths: impl IntoIterator<Item = PathBuf>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<(), StateError> {
         self.paths.extend(paths);
         home.write_json(lock, RECORD, &self.paths)
     }
@@ -165,13 +173,13 @@ impl SharedPaths {
     }
 
     /// Resolves the host path of a mount. Shells do not expand the `~` in `-v ~:/src`, so this does.
-    pub fn resolve_mount(&self, path: &str) -> anyhow::Result<PathBuf> {
+    pub fn resolve_mount(&self, path: &str) -> Result<PathBuf, ShareError> {
         let expanded = match path.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/')) {
-            Some(rest) => std::env::var("HOME").context("failed to expand ~: HOME is not set")? + rest,
+            Some(rest) => std::env::var("HOME").map_err(|cause| ShareError::NoHome { cause })? + rest,
             None => path.to_owned(),
         };
 
-        self.resolve(Path::new(&expanded)).with_context(|| format!("cannot share {path}"))
+        self.resolve(Path::new(&expanded)).map_err(|cause| ShareError::Unsafe { path: path.to_owned(), cause })
     }
 
     fn containing<'a>(&self, real: &'a Path) -> impl Iterator<Item = &'a Path> {

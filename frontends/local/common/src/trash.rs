@@ -7,17 +7,16 @@ use std::io::ErrorKind;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
 use nix::fcntl::OFlag;
 
-use crate::home::{Home, create_private_dir};
+use crate::home::{Home, StateError, create_private_dir};
 use crate::host;
 
 const DIR: &str = "trash";
 
 /// Moves a file or directory to the trash, if it exists, and returns its new path. Deletes it in place if that fails,
 /// as on a full disk.
-pub fn put(home: &Home, path: &Path) -> anyhow::Result<Option<PathBuf>> {
+pub fn put(home: &Home, path: &Path) -> Result<Option<PathBuf>, StateError> {
     match rename_into(&home.join(DIR), path) {
         Ok(trashed) => Ok(Some(trashed)),
         Err(_) => remove_tree(path).map(|()| None),
@@ -28,7 +27,7 @@ pub fn put(home: &Home, path: &Path) -> anyhow::Result<Option<PathBuf>> {
 ///
 /// # Errors
 /// Returns the first failure, after trying every entry.
-pub fn delete(entries: impl IntoIterator<Item = PathBuf>) -> anyhow::Result<()> {
+pub fn delete(entries: impl IntoIterator<Item = PathBuf>) -> Result<(), StateError> {
     let mut result = Ok(());
     for entry in entries {
         // An entry may be a FIFO or a symlink.
@@ -43,24 +42,26 @@ pub fn delete(entries: impl IntoIterator<Item = PathBuf>) -> anyhow::Result<()> 
 }
 
 /// Deletes the entries that interrupted or failed deletions have left.
-pub fn empty(home: &Home) -> anyhow::Result<()> {
+pub fn empty(home: &Home) -> Result<(), StateError> {
     let entries = fs::read_dir(home.join(DIR)).into_iter().flatten().flatten();
     delete(entries.map(|entry| entry.path()))
 }
 
 /// Deletes a file or directory if it exists, including contents that belong to the user's subordinate IDs.
-pub fn remove_tree(path: &Path) -> anyhow::Result<()> {
+pub fn remove_tree(path: &Path) -> Result<(), StateError> {
     match nova_daemon::files::remove_tree(path) {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
             let status = host::as_root("rm")?.args(["-rf", "--one-file-system", "--"]).arg(path).status()?;
-            ensure!(status.success(), "failed to remove {}: {error}", path.display());
+            if !status.success() {
+                return Err(StateError::File { action: "remove", path: path.to_owned(), cause: error });
+            }
             Ok(())
         }
-        removed => removed.with_context(|| format!("failed to remove {}", path.display())),
+        removed => removed.map_err(StateError::file("remove", path)),
     }
 }
 
-fn rename_into(trash: &Path, path: &Path) -> anyhow::Result<PathBuf> {
+fn rename_into(trash: &Path, path: &Path) -> Result<PathBuf, StateError> {
     let trashed = trash.join(path.symlink_metadata()?.ino().to_string());
     create_private_dir(trash)?;
     fs::rename(path, &trashed)?;

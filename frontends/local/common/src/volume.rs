@@ -10,15 +10,15 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Component, Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
 use nova_agent::guest::sharing_remedy;
 use nova_images::store::Image;
 use nova_local_api::{Notes, Ownership, POD_UID_BYTES, Workload};
+use nova_model::ValueError;
 use nova_model::spec::MountSpec;
 use nova_proto::spec::Runtime;
 use serde::{Deserialize, Serialize};
 
-use crate::home::{Home, StateLock, create_private_dir, write_private};
+use crate::home::{Home, StateError, StateLock, create_private_dir, write_private};
 use crate::projects::ProjectDirs;
 use crate::{hints, records, trash};
 
@@ -58,8 +58,30 @@ struct ServiceMount {
 #[derive(Default)]
 pub struct VolumeOwners(BTreeMap<String, Option<Owner>>);
 
+/// A volume cannot be created, used or deleted.
+#[derive(Debug, thiserror::Error)]
+pub enum VolumeError {
+    #[error("volume {volume} belongs to {owner}: change its `name`, or share it with `external: true`")]
+    Foreign { volume: String, owner: String },
+    #[error("invalid volume name {name:?}: {cause}")]
+    InvalidName { name: String, cause: ValueError },
+    #[error("volume {name} is a disk for one microVM at a time: {remedy}{compose_hint}")]
+    NotShareable { name: String, remedy: String, compose_hint: &'static str },
+    #[error("volume {name} is used by {user}: {remedy}")]
+    InUse { name: String, user: String, remedy: String },
+    #[error("another directory has just started project {project}: choose another name with -p")]
+    ProjectTaken { project: String },
+    #[error(
+        "the volume at {target:?} was created for the other isolation: change `isolation` back, or run `nova down` \
+         to start with an empty one"
+    )]
+    OtherIsolation { target: String },
+    #[error(transparent)]
+    State(#[from] StateError),
+}
+
 impl VolumeOwners {
-    pub fn load(home: &Home) -> anyhow::Result<Self> {
+    pub fn load(home: &Home) -> Result<Self, StateError> {
         let mounts = records::with_storage(home)?.into_iter().flat_map(|workload| workload.guest.mounts);
         let existing = list(home)?.into_iter().map(|volume| volume.name);
         let mut recorded: BTreeMap<String, Owner> = home.read_json(RECORD)?;
@@ -86,13 +108,12 @@ impl VolumeOwners {
     }
 
     /// Fails if the volume [is foreign](Self::is_foreign).
-    pub fn check(&self, volume: &str, project: &str) -> anyhow::Result<()> {
+    pub fn check(&self, volume: &str, project: &str) -> Result<(), VolumeError> {
         let owner =
             self.project(volume).map_or("`nova run` or `nova volume`".to_owned(), |owner| format!("project {owner}"));
-        ensure!(
-            !self.is_foreign(volume, project),
-            "volume {volume} belongs to {owner}: change its `name`, or share it with `external: true`"
-        );
+        if self.is_foreign(volume, project) {
+            return Err(VolumeError::Foreign { volume: volume.to_owned(), owner });
+        }
         Ok(())
     }
 
@@ -121,15 +142,15 @@ impl VolumeOwners {
         is_needed.then_some(project.as_str())
     }
 
-    fn save(&self, home: &Home, lock: &StateLock) -> anyhow::Result<()> {
+    fn save(&self, home: &Home, lock: &StateLock) -> Result<(), StateError> {
         let owned: BTreeMap<_, _> = self.0.iter().filter(|(_, owner)| owner.is_some()).collect();
         home.write_json(lock, RECORD, &owned)
     }
 }
 
 /// Creates a volume that belongs to no project, unless it exists. Its first workload determines its kind.
-pub fn create(home: &Home, name: &str) -> anyhow::Result<()> {
-    nova_model::parse_volume_name(name).with_context(|| format!("invalid volume name {name:?}"))?;
+pub fn create(home: &Home, name: &str) -> Result<(), VolumeError> {
+    nova_model::parse_volume_name(name).map_err(|cause| VolumeError::InvalidName { name: name.to_owned(), cause })?;
 
     let lock = home.lock()?;
     if exists(home, name)? {
@@ -145,22 +166,24 @@ pub fn create(home: &Home, name: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-pub fn exists(home: &Home, name: &str) -> anyhow::Result<bool> {
+pub fn exists(home: &Home, name: &str) -> Result<bool, StateError> {
     Ok(list(home)?.iter().any(|volume| volume.name == name))
 }
 
 /// Fails, with a remedy, if the workload needs one of its volumes as a directory, but that exists as a disk.
-pub fn check_sharing(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+pub fn check_sharing(home: &Home, workload: &Workload) -> Result<(), VolumeError> {
     let is_container = workload.runtime() == Runtime::Container;
     let mounts = workload.guest.mounts.iter().filter(|mount| mount.shared || is_container);
 
     for name in mounts.filter_map(|mount| mount.volume.as_deref()) {
         let compose_hint = if workload.project.is_some() { " as its `name`, with `external: true`" } else { "" };
-        ensure!(
-            !is_disk(home, name),
-            "volume {name} is a disk for one microVM at a time: {}{compose_hint}",
-            sharing_remedy(name)
-        );
+        if is_disk(home, name) {
+            return Err(VolumeError::NotShareable {
+                name: name.to_owned(),
+                remedy: sharing_remedy(name),
+                compose_hint,
+            });
+        }
     }
 
     Ok(())
@@ -177,11 +200,15 @@ pub fn mounts_of<'a>(workload: &'a Workload, name: &'a str) -> impl Iterator<Ite
 }
 
 /// Deletes a volume that no workload uses. Returns whether it existed.
-pub fn remove(home: &Home, name: &str) -> anyhow::Result<bool> {
+pub fn remove(home: &Home, name: &str) -> Result<bool, VolumeError> {
     let lock = home.lock()?;
     let Some(volume) = list(home)?.into_iter().find(|volume| volume.name == name) else { return Ok(false) };
     if let Some(user) = volume.used_by.first() {
-        bail!("volume {name} is used by {user}: {}", hints::remove_first(user));
+        return Err(VolumeError::InUse {
+            name: name.to_owned(),
+            user: user.to_owned(),
+            remedy: hints::remove_first(user),
+        });
     }
 
     let trashed = trash::put(home, &volume.path)?;
@@ -250,10 +277,12 @@ fn normalize(path: &str) -> PathBuf {
 }
 
 /// Checks the ownership, and gives `workload` the anonymous volumes of its predecessor.
-pub fn apply_ownership(home: &Home, ownership: &Ownership, workload: &mut Workload) -> anyhow::Result<()> {
+pub fn apply_ownership(home: &Home, ownership: &Ownership, workload: &mut Workload) -> Result<(), VolumeError> {
     let Ownership { project, dir, volumes } = ownership;
     let is_ours = ProjectDirs::load(home)?.get(project) == Some(dir);
-    ensure!(is_ours, "another directory has just started project {project}: choose another name with -p");
+    if !is_ours {
+        return Err(VolumeError::ProjectTaken { project: project.to_owned() });
+    }
 
     let owners = VolumeOwners::load(home)?;
     for volume in volumes {
@@ -267,18 +296,16 @@ pub fn apply_ownership(home: &Home, ownership: &Ownership, workload: &mut Worklo
 ///
 /// # Errors
 /// Fails if a container would inherit a microVM's disk.
-pub fn inherit(home: &Home, owners: &VolumeOwners, workload: &mut Workload) -> anyhow::Result<()> {
+pub fn inherit(home: &Home, owners: &VolumeOwners, workload: &mut Workload) -> Result<(), VolumeError> {
     let earlier = owners.of_service(workload);
     let is_container = workload.runtime() == Runtime::Container;
     for mount in &mut workload.guest.mounts {
         let is_new = mount.volume.as_deref().and_then(creator) == Some(workload.pod_uid.as_str());
         if is_new && let Some(name) = earlier.get(Path::new(&mount.target)) {
-            ensure!(
-                !(is_container && is_disk(home, name)),
-                "the volume at {:?} was created for the other isolation: change `isolation` back, or run `nova down` \
-                 to start with an empty one",
-                mount.target
-            );
+            if is_container && is_disk(home, name) {
+                return Err(VolumeError::OtherIsolation { target: mount.target.clone() });
+            }
+
             mount.volume = Some((*name).to_owned());
         }
     }
@@ -287,7 +314,7 @@ pub fn inherit(home: &Home, owners: &VolumeOwners, workload: &mut Workload) -> a
 }
 
 /// Records the owner of the volumes that a new workload will create.
-pub fn register(home: &Home, lock: &StateLock, workload: &Workload) -> anyhow::Result<Notes> {
+pub fn register(home: &Home, lock: &StateLock, workload: &Workload) -> Result<Notes, StateError> {
     let mut owners = VolumeOwners::load(home)?;
     let mut notes = Notes::new();
     for (target, name) in owners.of_service(workload) {
@@ -313,7 +340,7 @@ pub fn register(home: &Home, lock: &StateLock, workload: &Workload) -> anyhow::R
 }
 
 /// Makes one service of a project, or all, start with new anonymous volumes. Returns the old ones, which remain.
-pub fn release(home: &Home, project: &str, service: Option<&str>) -> anyhow::Result<Vec<String>> {
+pub fn release(home: &Home, project: &str, service: Option<&str>) -> Result<Vec<String>, StateError> {
     let lock = home.lock()?;
     let mut owners = VolumeOwners::load(home)?;
 
@@ -334,7 +361,7 @@ pub fn release(home: &Home, project: &str, service: Option<&str>) -> anyhow::Res
 }
 
 /// Returns the paths of a workload's anonymous volumes that no other workload mounts.
-pub fn anonymous_paths(home: &Home, workload: &Workload) -> anyhow::Result<Vec<PathBuf>> {
+pub fn anonymous_paths(home: &Home, workload: &Workload) -> Result<Vec<PathBuf>, StateError> {
     let mut paths = Vec::new();
     let mut mounted = workload.guest.mounts.iter().filter_map(|mount| mount.volume.as_deref());
     if workload.project.is_none() && !mounted.any(is_anonymous) {
@@ -355,7 +382,7 @@ pub fn anonymous_paths(home: &Home, workload: &Workload) -> anyhow::Result<Vec<P
 }
 
 /// Returns all volumes, by name, without their projects.
-pub fn list(home: &Home) -> anyhow::Result<Vec<Volume>> {
+pub fn list(home: &Home) -> Result<Vec<Volume>, StateError> {
     let workloads = records::with_storage(home)?;
     let mut volumes = Vec::new();
     for entry in fs::read_dir(home.join("volumes")).into_iter().flatten() {

@@ -235,5 +235,5 @@ fn save(home: &Home, approval: Approval) -> anyhow::Result<()> {
     approvals.retain(|other| other.project != approval.project);
     approvals.push(approval);
 
-    home.write_json(&lock, RECORD, &approvals)
+    Ok(home.write_json(&lock, RECORD, &approvals)?)
 }

@@ -54,7 +54,7 @@ pub(crate) fn check_name(home: &Home, project: &Project) -> anyhow::Result<()> {
 pub(crate) fn claim_name(home: &Home, project: &Project) -> anyhow::Result<()> {
     let lock = home.lock()?;
     check_name(home, project)?;
-    ProjectDirs::set(home, &lock, &project.name, &project.dir)
+    Ok(ProjectDirs::set(home, &lock, &project.name, &project.dir)?)
 }
 
 /// Deletes the anonymous volumes of the `removed` workloads, and those of `declared` that the project created.

@@ -7,6 +7,8 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use bollard_stubs::models::ErrorResponse;
+use nova_local::files::OpenError;
+use nova_local::home::StateError;
 use nova_local_api::ErrorCode;
 
 pub(crate) type Result<T, E = ApiError> = std::result::Result<T, E>;
@@ -80,6 +82,18 @@ impl From<nova_local_api::Error> for ApiError {
 
 impl From<anyhow::Error> for ApiError {
     fn from(error: anyhow::Error) -> Self {
+        Self::internal(error)
+    }
+}
+
+impl From<StateError> for ApiError {
+    fn from(error: StateError) -> Self {
+        Self::internal(error)
+    }
+}
+
+impl From<OpenError> for ApiError {
+    fn from(error: OpenError) -> Self {
         Self::internal(error)
     }
 }

@@ -4,16 +4,18 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Context;
 use nova_agent::children::IdRange;
 use nova_agent::cli::{GuestMode, ImageOptions, RunOptions, SupervisorOptions, VmOptions};
 use nova_agent::guest::AccelPolicy;
+use nova_daemon::error_chain::format_error_chain;
 use nova_launcher::Role;
-use nova_local::home::{Home, create_private_dir, create_supervisor_dir, give_to_supervisors, write_private};
-use nova_local::host::{self, MicrovmTools, unit};
+use nova_local::home::{
+    Home, StateError, create_private_dir, create_supervisor_dir, give_to_supervisors, write_private,
+};
+use nova_local::host::{self, HostError, MicrovmTools, unit};
 use nova_local::network::NetworkSettings;
 use nova_local::pod::{NODE_ID, SUBNET, TRUST_DOMAIN, address};
-use nova_local_api::Workload;
+use nova_local_api::{Error, ErrorCode, Workload};
 use nova_model::LoopbackMap;
 use nova_proto::container::HOST_ALIAS;
 use serde::{Deserialize, Serialize};
@@ -49,8 +51,25 @@ pub(crate) struct Allocation {
     first_vmm_user: u32,
 }
 
+/// A failure to generate the node's configuration.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConfigError {
+    #[error("{nominal} has no loopback address")]
+    NoLoopbackAddress { nominal: SocketAddrV4 },
+    #[error("{0}")]
+    Random(getrandom::Error),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Toml(#[from] toml::ser::Error),
+    #[error(transparent)]
+    Host(#[from] HostError),
+    #[error(transparent)]
+    State(#[from] StateError),
+}
+
 impl Allocation {
-    pub(crate) fn load(home: &Home) -> anyhow::Result<Self> {
+    pub(crate) fn load(home: &Home) -> Result<Self, ConfigError> {
         const RECORD: &str = "node/allocation.json";
         if let Some(allocation) = home.read_json(RECORD)? {
             return Ok(allocation);
@@ -58,7 +77,7 @@ impl Allocation {
 
         let port = loop {
             // Below the ephemeral range, where outbound connections cannot occupy them.
-            let first = u16::try_from(10_000 + random_below(20_000)?)?;
+            let first = 10_000 + random_below(20_000)? as u16;
             if (first..first + LOOPBACK_PORTS).all(|port| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).is_ok()) {
                 break first;
             }
@@ -70,15 +89,15 @@ impl Allocation {
     }
 
     /// Returns the address on which the supervisor serves a port of the workload.
-    pub(crate) fn loopback_addr(&self, workload: &Workload, port: u16) -> anyhow::Result<SocketAddr> {
+    pub(crate) fn loopback_addr(&self, workload: &Workload, port: u16) -> Result<SocketAddr, ConfigError> {
         let nominal = SocketAddrV4::new(address(workload.host_number), port);
         let addr = LoopbackMap::new(SUBNET, self.port).and_then(|map| map.to_loopback(nominal));
-        Ok(addr.with_context(|| format!("{nominal} has no loopback address"))?.into())
+        Ok(addr.ok_or(ConfigError::NoLoopbackAddress { nominal })?.into())
     }
 }
 
-fn random_below(limit: u32) -> anyhow::Result<u32> {
-    Ok(getrandom::u32().map_err(anyhow::Error::msg)? % limit)
+fn random_below(limit: u32) -> Result<u32, ConfigError> {
+    Ok(getrandom::u32().map_err(ConfigError::Random)? % limit)
 }
 
 /// Returns the workload's name if it has a dedicated supervisor. In this crate, `None` stands for the shared one.
@@ -106,7 +125,7 @@ pub(crate) fn host_numbers() -> impl Iterator<Item = u16> {
 }
 
 /// Writes the supervisors' configuration files, and creates their directories.
-pub(crate) fn write(home: &Home, allocation: &Allocation) -> anyhow::Result<()> {
+pub(crate) fn write(home: &Home, allocation: &Allocation) -> Result<(), ConfigError> {
     create_private_dir(&home.join("node/dedicated"))?;
     for dir in ["policy", "control", "shared", "syscalls", "syscall-inputs", "syscall-inputs/profiles", "recordings"] {
         create_supervisor_dir(&home.join("node").join(dir))?;
@@ -124,9 +143,9 @@ pub(crate) fn write(home: &Home, allocation: &Allocation) -> anyhow::Result<()> 
     write_toml(&home.join("node/syscalls.toml"), &syscall_supervisor(home))
 }
 
-fn write_toml(path: &Path, config: &Value) -> anyhow::Result<()> {
+fn write_toml(path: &Path, config: &Value) -> Result<(), ConfigError> {
     write_private(path, toml::to_string(config)?.as_bytes())?;
-    give_to_supervisors(path)
+    Ok(give_to_supervisors(path)?)
 }
 
 /// Builds the shared supervisor's configuration, or the template in which the agent fills in a dedicated one's paths.
@@ -212,7 +231,7 @@ fn sandbox() -> Value {
 }
 
 /// Returns the options of the embedded agent.
-pub(crate) fn agent_options(home: &Home, allocation: &Allocation) -> anyhow::Result<RunOptions> {
+pub(crate) fn agent_options(home: &Home, allocation: &Allocation) -> Result<RunOptions, ConfigError> {
     let supervisor_user = Role::Supervisor.default_user();
     let mut options = RunOptions {
         node: Some(NODE_ID.to_owned()),
@@ -251,7 +270,7 @@ pub(crate) fn agent_options(home: &Home, allocation: &Allocation) -> anyhow::Res
     Ok(options)
 }
 
-fn supervisor_options(home: &Home) -> anyhow::Result<SupervisorOptions> {
+fn supervisor_options(home: &Home) -> Result<SupervisorOptions, ConfigError> {
     Ok(SupervisorOptions {
         supervisor: vec![home.join("node/supervisor.toml")],
         syscall_supervisor: Some(home.join("node/syscalls.toml")),
@@ -263,7 +282,7 @@ fn supervisor_options(home: &Home) -> anyhow::Result<SupervisorOptions> {
     })
 }
 
-fn image_options(home: &Home) -> anyhow::Result<ImageOptions> {
+fn image_options(home: &Home) -> Result<ImageOptions, ConfigError> {
     Ok(ImageOptions {
         state_dir: Some(home.dir().to_owned()),
         allow_root_images: true,
@@ -274,4 +293,10 @@ fn image_options(home: &Home) -> anyhow::Result<ImageOptions> {
         crun: Some(host::require("crun")?),
         virtiofsd: host::find("virtiofsd"),
     })
+}
+
+impl From<ConfigError> for Error {
+    fn from(error: ConfigError) -> Self {
+        Self::new(ErrorCode::Internal, format_error_chain(&error))
+    }
 }

@@ -29,5 +29,5 @@ mod ports;
 mod roots;
 mod session;
 
-pub use self::daemon::run;
+pub use self::daemon::{NodeError, run};
 pub use self::session::hold_session;

@@ -1,15 +1,17 @@
 //! The changes that must work while the daemon cannot start on a full disk.
 
-use anyhow::ensure;
 use nova_local::home::Home;
 use nova_local::{pid_file, records, trash, volume};
-use nova_local_api::{Remove, Workload};
+use nova_local_api::{Error, ErrorCode, Remove, Workload};
 use nova_local_repo::Workspace;
 
 /// Marks a workload as removed and deletes its writable layer, which needs no free space. The next daemon finishes the
 /// removal.
-pub fn remove(home: &Home, workload: &Workload, request: &Remove) -> anyhow::Result<()> {
-    ensure!(pid_file::read(home.dir()).is_none(), "the node is not responding: run `nova doctor`");
+pub fn remove(home: &Home, workload: &Workload, request: &Remove) -> Result<(), Error> {
+    if pid_file::read(home.dir()).is_some() {
+        return Err(Error::new(ErrorCode::Unavailable, "the node is not responding: run `nova doctor`"));
+    }
+
     if !request.discard {
         nova_local_repo::check_fetched(home, workload)?;
     }
@@ -23,5 +25,5 @@ pub fn remove(home: &Home, workload: &Workload, request: &Remove) -> anyhow::Res
         }
     }
 
-    trash::remove_tree(&home.container_dir(&workload.pod_uid))
+    Ok(trash::remove_tree(&home.container_dir(&workload.pod_uid))?)
 }

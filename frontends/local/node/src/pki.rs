@@ -1,12 +1,11 @@
 //! The node's bundle signing key, its CAs and the workloads' SVIDs.
 
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
+use std::{fs, io};
 
-use anyhow::Context;
-use nova_bundle::VerifyKeys;
-use nova_local::home::{Home, write_private};
+use nova_bundle::{KeyError, VerifyKeys};
+use nova_local::home::{Home, StateError, write_private};
 use nova_local::pki::{ca_params, params};
 use nova_local::pod::{KEY_ID, TRUST_DOMAIN, host_name};
 use nova_local_api::TENANT;
@@ -25,9 +24,22 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 const SVID_LIFETIME: Duration = DAY.saturating_mul(7);
 const SVID_RENEWAL_INTERVAL: Duration = DAY;
 
+/// A failure to create a key or a certificate.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PkiError {
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    #[error(transparent)]
+    Certificate(#[from] rcgen::Error),
+    #[error(transparent)]
+    State(#[from] StateError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
 /// Creates the signing key and the CA, unless they exist. The public half of each is written last and marks it as
 /// complete.
-pub(crate) fn create(home: &Home) -> anyhow::Result<()> {
+pub(crate) fn create(home: &Home) -> Result<(), PkiError> {
     if !home.join("node/policy/keys.json").exists() {
         let pair = nova_bundle::KeyPair::es256()?;
         let mut keys = VerifyKeys::default();
@@ -46,18 +58,19 @@ pub(crate) fn create(home: &Home) -> anyhow::Result<()> {
 
 /// Gives one supervisor a lasting intermediate CA in `dir`, and lists its root among those of its guests. Running
 /// programs then trust the hosts of later grants, and a restarted supervisor.
-pub(crate) fn prepare_interception(home: &Home, dir: &Path) -> anyhow::Result<()> {
+pub(crate) fn prepare_interception(home: &Home, dir: &Path) -> Result<(), PkiError> {
     let root = dir.join(INTERCEPTION_ROOT_FILE);
     if !root.exists() {
         create_interception_ca(dir)?;
     }
 
     let private = fs::read(home.join(roots::PRIVATE_ROOTS_FILE))?;
-    write_private(&dir.join(GUEST_ROOTS_FILE), &[fs::read(root)?, private].concat()).map(drop)
+    write_private(&dir.join(GUEST_ROOTS_FILE), &[fs::read(root)?, private].concat())?;
+    Ok(())
 }
 
 /// Discards the root's key. Its certificate is written last, and marks the files as complete.
-fn create_interception_ca(dir: &Path) -> anyhow::Result<()> {
+fn create_interception_ca(dir: &Path) -> Result<(), PkiError> {
     let root_key = KeyPair::generate()?;
     let mut root = ca_params("nova interception root");
     root.is_ca = IsCa::Ca(BasicConstraints::Constrained(2));
@@ -71,23 +84,24 @@ fn create_interception_ca(dir: &Path) -> anyhow::Result<()> {
 
     write_private(&dir.join(INTERCEPTION_KEY_FILE), Zeroizing::new(key.serialize_pem()).as_bytes())?;
     write_private(&dir.join(INTERCEPTION_CHAIN_FILE), chain.as_bytes())?;
-    write_private(&dir.join(INTERCEPTION_ROOT_FILE), root_pem.as_bytes()).map(drop)
+    write_private(&dir.join(INTERCEPTION_ROOT_FILE), root_pem.as_bytes())?;
+    Ok(())
 }
 
 /// Copies the CA certificate to an identity directory.
-pub(crate) fn install_roots(home: &Home, dir: &Path) -> anyhow::Result<bool> {
+pub(crate) fn install_roots(home: &Home, dir: &Path) -> Result<bool, StateError> {
     write_private(&dir.join(ROOTS_FILE), &fs::read(home.join("node/ca.pem"))?)
 }
 
 /// Issues the workload's SVID into `dir` if it is missing or due for renewal. Returns whether it did.
-pub(crate) fn renew_svid(home: &Home, dir: &Path, workload: &str) -> anyhow::Result<bool> {
+pub(crate) fn renew_svid(home: &Home, dir: &Path, workload: &str) -> Result<bool, PkiError> {
     let [certificate_path, key_path] = svid_files(workload).map(|name| dir.join(name));
     if is_fresh(&certificate_path, SVID_RENEWAL_INTERVAL) {
         return Ok(false);
     }
-    let read = |path| fs::read_to_string(home.join(path)).with_context(|| format!("failed to read {path}"));
-    let ca_key = KeyPair::from_pem(&Zeroizing::new(read("node/ca.key")?))?;
-    let issuer = Issuer::from_ca_cert_pem(&read("node/ca.pem")?, ca_key)?;
+
+    let ca_key = KeyPair::from_pem(&Zeroizing::new(read_pem(home, "node/ca.key")?))?;
+    let issuer = Issuer::from_ca_cert_pem(&read_pem(home, "node/ca.pem")?, ca_key)?;
 
     let key = KeyPair::generate()?;
     let mut params = params(workload, SVID_LIFETIME);
@@ -97,7 +111,11 @@ pub(crate) fn renew_svid(home: &Home, dir: &Path, workload: &str) -> anyhow::Res
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     write_private(&key_path, Zeroizing::new(key.serialize_pem()).as_bytes())?;
-    write_private(&certificate_path, params.signed_by(&key, &issuer)?.pem().as_bytes())
+    Ok(write_private(&certificate_path, params.signed_by(&key, &issuer)?.pem().as_bytes())?)
+}
+
+fn read_pem(home: &Home, name: &str) -> Result<String, StateError> {
+    fs::read_to_string(home.join(name)).map_err(StateError::file("read", Path::new(name)))
 }
 
 /// Returns the names of a workload's certificate and key files.

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use nova_local::home::{Home, write_private};
+use nova_local::home::{Home, StateError, write_private};
 use nova_proto::trust::{MAX_EXTRA_ROOTS_LEN, SYSTEM_BUNDLE_PATHS};
 use rustls_native_certs::{load_certs_from_paths, load_native_certs};
 
@@ -22,7 +22,7 @@ const PUBLIC_ROOT_DIRS: [&str; 4] = [
 const BYTES_PER_LINE: usize = 48;
 
 /// Copies all roots for the supervisors, whose jails have neither `/etc` nor the user's files.
-pub(crate) fn write_system_roots(home: &Home) -> anyhow::Result<PathBuf> {
+pub(crate) fn write_system_roots(home: &Home) -> Result<PathBuf, StateError> {
     let text: String = load_native_certs().certs.iter().map(|der| encode(der)).collect();
 
     let path = home.join("node/policy/system-roots.pem");
@@ -31,7 +31,7 @@ pub(crate) fn write_system_roots(home: &Home) -> anyhow::Result<PathBuf> {
 }
 
 /// Writes the roots that the user or an administrator has added.
-pub(crate) fn write_private_roots(home: &Home) -> anyhow::Result<()> {
+pub(crate) fn write_private_roots(home: &Home) -> Result<(), StateError> {
     let mut text = String::new();
     for pem in private_roots() {
         if text.len() + pem.len() > MAX_PRIVATE_ROOTS_LEN {

@@ -3,15 +3,15 @@
 use std::fs;
 use std::path::Path;
 
-use anyhow::Context;
+use nova_local::home::StateError;
 use nova_local::host::unit;
 
 /// Runs `nova node hold-session`, which stays in a login session until the unit with this `cgroup` has ended.
 ///
 /// Without lingering, logind stops a user's manager and its units when the last session has no processes left.
-pub fn hold_session(cgroup: &Path) -> anyhow::Result<()> {
+pub fn hold_session(cgroup: &Path) -> Result<(), StateError> {
     detach();
-    unit::wait_until_empty(cgroup).with_context(|| format!("failed to watch {}", cgroup.display()))
+    unit::wait_until_empty(cgroup).map_err(StateError::file("watch", cgroup))
 }
 
 /// Leaves the caller's session and closes the descriptors inherited from it, whose readers would wait forever. Call

@@ -12,7 +12,6 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 
-use anyhow::{Context, ensure};
 use nova_daemon::files::parent_dir;
 use nova_images::space::Footprint;
 use nova_local::home::create_private_dir;
@@ -21,6 +20,7 @@ use nova_model::spec::MountSpec;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2, readlinkat};
 use rustix::io::Errno;
 
+use crate::error::{OriginError, RepoError};
 use crate::git::{self, IndexEntry, ObjectId};
 use crate::jail::{AUTHOR, AUTHOR_EMAIL, JailedGit};
 use crate::origin::Origin;
@@ -37,7 +37,7 @@ struct NewRepository<'a> {
 }
 
 /// Copies `origin` for a workload that has not been started. Returns warnings about the parts that are left out.
-pub fn copy(origin: &Origin, workspace: &Workspace, mounts: &[MountSpec]) -> anyhow::Result<Notes> {
+pub fn copy(origin: &Origin, workspace: &Workspace, mounts: &[MountSpec]) -> Result<Notes, RepoError> {
     origin.check_selection()?;
     create_private_dir(workspace.dir())?;
     let _lock = workspace.lock()?;
@@ -74,7 +74,7 @@ pub fn copy(origin: &Origin, workspace: &Workspace, mounts: &[MountSpec]) -> any
 }
 
 /// Keeps the user's uncommitted changes, so that a fetch can tell them from the guest's.
-fn record_start(origin: &Origin, workspace: &Workspace, dir: &Path, record: &mut Record) -> anyhow::Result<()> {
+fn record_start(origin: &Origin, workspace: &Workspace, dir: &Path, record: &mut Record) -> Result<(), RepoError> {
     let source = Source { workspace, record, receiver_has_base: true, dir, destination: None };
     let snapshot = Snapshot::take(&source)?;
     if !origin.git.has_tree(record.base.as_ref(), &snapshot.tree)? {
@@ -107,7 +107,7 @@ fn exclude_mount_points(mounts: &[MountSpec]) -> String {
 }
 
 impl NewRepository<'_> {
-    fn init(&self, record: &Record) -> anyhow::Result<()> {
+    fn init(&self, record: &Record) -> Result<(), RepoError> {
         self.git.run(&["init", "--quiet", "--template=", "--object-format", &record.object_format])?;
         self.git.run(&["config", "user.name", AUTHOR])?;
         self.git.run(&["config", "user.email", AUTHOR_EMAIL])?;
@@ -126,7 +126,7 @@ impl NewRepository<'_> {
         Ok(())
     }
 
-    fn copy_history(&mut self, head: Option<&ObjectId>) -> anyhow::Result<()> {
+    fn copy_history(&mut self, head: Option<&ObjectId>) -> Result<(), RepoError> {
         let mut revisions = git::lines(head);
         let mut updates = String::new();
 
@@ -153,7 +153,7 @@ impl NewRepository<'_> {
         self.git.pipe(&["update-ref", "--no-deref", "--stdin"], updates.as_bytes()).map(drop)
     }
 
-    fn copy_objects(&mut self, revisions: &[u8]) -> anyhow::Result<()> {
+    fn copy_objects(&mut self, revisions: &[u8]) -> Result<(), RepoError> {
         let mut sender = vec!["pack-objects", "-q", "--revs", "--stdout", "--delta-base-offset"];
         let mut receiver = vec!["index-pack", "--stdin"];
 
@@ -172,7 +172,7 @@ impl NewRepository<'_> {
     }
 
     /// Copies the index and the files, except those in the directory `private`.
-    fn copy_working_tree(&mut self, private: &Path) -> anyhow::Result<()> {
+    fn copy_working_tree(&mut self, private: &Path) -> Result<(), RepoError> {
         let (mut nested, mut paths): (BTreeSet<_>, BTreeSet<_>) =
             self.origin.untracked()?.into_iter().partition(|path| git::is_repository(path));
         let filtered = self.origin.filtered(self.index.iter().map(|entry| &entry.path))?;
@@ -209,21 +209,23 @@ impl NewRepository<'_> {
         Ok(())
     }
 
-    fn copy_files(&self, paths: &BTreeSet<PathBuf>) -> anyhow::Result<()> {
+    fn copy_files(&self, paths: &BTreeSet<PathBuf>) -> Result<(), RepoError> {
         let mut links = BTreeMap::new();
         for path in paths {
             let is_valid = path.components().all(|part| matches!(part, Component::Normal(name) if name != ".git"));
-            ensure!(is_valid, "the index has the invalid path {path:?}: run `git reset`");
+            if !is_valid {
+                return Err(OriginError::InvalidIndexPath { path: path.to_owned() }.into());
+            }
 
             let copied = copy_file(&self.origin.root.join(path), &self.dir.join(path));
-            if let Some(target) = copied.with_context(|| format!("failed to copy {path:?}"))? {
+            if let Some(target) = copied.map_err(|cause| RepoError::Copy { path: path.to_owned(), cause })? {
                 links.insert(path, target);
             }
         }
 
         // Last, so that nothing is written through them.
         for (path, target) in links {
-            symlink(target, self.dir.join(path)).with_context(|| format!("failed to copy {path:?}"))?;
+            symlink(target, self.dir.join(path)).map_err(|cause| RepoError::Copy { path: path.to_owned(), cause })?;
         }
         Ok(())
     }

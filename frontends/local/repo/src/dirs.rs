@@ -9,11 +9,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, anyhow, ensure};
 use nix::unistd::geteuid;
 use nova_daemon::files::{parent_dir, read_bounded, unless_missing};
 use nova_local::shares::open_regular;
 
+use crate::error::{OriginError, RepoError};
 use crate::git;
 use crate::jail::JailedGit;
 
@@ -49,7 +49,7 @@ impl GitDirs {
     ///
     /// # Errors
     /// Fails if the directories are another working tree's or another user's, or refer to further files.
-    pub(crate) fn find(root: &Path, git: &JailedGit) -> anyhow::Result<Self> {
+    pub(crate) fn find(root: &Path, git: &JailedGit) -> Result<Self, RepoError> {
         let dot_git = root.join(".git");
         let own = follow_dot_git(&dot_git)?;
         check_entries(&own)?;
@@ -57,25 +57,32 @@ impl GitDirs {
         let common = find_common_dir(&own)?;
         if common != own {
             // The working tree's author could otherwise have written the link back to it.
-            ensure!(!own.starts_with(root), planted(&own.join("commondir")));
+            if own.starts_with(root) {
+                return Err(planted(&own.join("commondir")));
+            }
+
             check_entries(&common)?;
         }
 
         let dirs = Self { own, common };
         let is_embedded = dirs.common == dot_git;
-        ensure!(is_embedded || dirs.working_tree(git)?.as_deref() == Some(root), planted(&dot_git));
+        if !is_embedded && dirs.working_tree(git)?.as_deref() != Some(root) {
+            return Err(planted(&dot_git));
+        }
 
         for path in [&dot_git, &dirs.own, &dirs.common] {
             check_owner(path, root)?;
         }
         for name in ["config", "objects", "refs"] {
-            ensure!(dirs.common.join(name).exists(), "{:?} has no {name}: run `git init` in {root:?}", dirs.common);
+            if !dirs.common.join(name).exists() {
+                return Err(OriginError::Incomplete { dir: dirs.common, name, root: root.to_owned() }.into());
+            }
         }
         Ok(dirs)
     }
 
     /// Returns the real path of the working tree that the directories name.
-    fn working_tree(&self, git: &JailedGit) -> anyhow::Result<Option<PathBuf>> {
+    fn working_tree(&self, git: &JailedGit) -> Result<Option<PathBuf>, RepoError> {
         let path = if self.own == self.common {
             self.configured_working_tree(git)?
         } else {
@@ -86,7 +93,7 @@ impl GitDirs {
     }
 
     /// Returns `core.worktree`, which a submodule has.
-    fn configured_working_tree(&self, git: &JailedGit) -> anyhow::Result<Option<PathBuf>> {
+    fn configured_working_tree(&self, git: &JailedGit) -> Result<Option<PathBuf>, RepoError> {
         let mut config = Vec::new();
         for name in ["config", "config.worktree"] {
             config.extend(read(&self.own.join(name))?.unwrap_or_default());
@@ -100,26 +107,29 @@ impl GitDirs {
 }
 
 /// Reads a regular file of a repository, if it exists. No symlink is followed.
-pub(crate) fn read(path: &Path) -> anyhow::Result<Option<Vec<u8>>> {
+pub(crate) fn read(path: &Path) -> Result<Option<Vec<u8>>, RepoError> {
     let contents = open_regular(path).and_then(|file| Ok(read_bounded(file, MAX_FILE_BYTES)?));
-    unless_missing(contents).with_context(|| format!("failed to read {path:?}"))
+    unless_missing(contents).map_err(|cause| RepoError::Read { path: path.to_owned(), cause })
 }
 
-fn follow_dot_git(dot_git: &Path) -> anyhow::Result<PathBuf> {
+fn follow_dot_git(dot_git: &Path) -> Result<PathBuf, RepoError> {
     let mut target = dot_git.to_owned();
     if dot_git.symlink_metadata()?.is_file() {
         let contents = read(dot_git)?.unwrap_or_default();
-        let line = contents.strip_prefix(b"gitdir: ").with_context(|| format!("{dot_git:?} names no Git directory"))?;
+        let line =
+            contents.strip_prefix(b"gitdir: ").ok_or_else(|| OriginError::NoGitDir { dot_git: dot_git.to_owned() })?;
         target = parent_dir(dot_git).join(parse_path(line));
     }
 
-    let real = target.canonicalize().with_context(|| format!("failed to find the Git directory {target:?}"))?;
-    ensure!(real.is_dir() && real.to_str().is_some(), planted(dot_git));
+    let real = target.canonicalize().map_err(|cause| OriginError::MissingGitDir { target, cause })?;
+    if !real.is_dir() || real.to_str().is_none() {
+        return Err(planted(dot_git));
+    }
     Ok(real)
 }
 
 /// Only `COMMON/worktrees/NAME` may name another directory, and only `COMMON`.
-fn find_common_dir(own: &Path) -> anyhow::Result<PathBuf> {
+fn find_common_dir(own: &Path) -> Result<PathBuf, RepoError> {
     let link = own.join("commondir");
     let Some(line) = read(&link)? else { return Ok(own.to_owned()) };
 
@@ -137,18 +147,25 @@ fn parse_path(mut line: &[u8]) -> &Path {
 }
 
 /// Refuses alternates, symlinks and special files. Even in the jail, they could lead to ignored files.
-fn check_entries(git_dir: &Path) -> anyhow::Result<()> {
+fn check_entries(git_dir: &Path) -> Result<(), RepoError> {
     let alternates = git_dir.join("objects/info/alternates");
     let mut pending = Vec::from(USED_ENTRIES.map(|name| git_dir.join(name)));
 
     while let Some(path) = pending.pop() {
-        let context = || format!("failed to read {path:?}");
-        let Some(metadata) = unless_missing(path.symlink_metadata()).with_context(context)? else { continue };
+        let Some(metadata) = unless_missing(path.symlink_metadata())
+            .map_err(|cause| RepoError::Read { path: path.to_owned(), cause })?
+        else {
+            continue;
+        };
 
         if !metadata.is_dir() {
             let has_alternates = path == alternates && metadata.len() > 0;
-            ensure!(metadata.is_file() && !has_alternates, planted(&path));
-        } else if let Some(entries) = unless_missing(fs::read_dir(&path)).with_context(context)? {
+            if !metadata.is_file() || has_alternates {
+                return Err(planted(&path));
+            }
+        } else if let Some(entries) =
+            unless_missing(fs::read_dir(&path)).map_err(|cause| RepoError::Read { path: path.to_owned(), cause })?
+        {
             for entry in entries {
                 pending.push(entry?.path());
             }
@@ -159,16 +176,15 @@ fn check_entries(git_dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Another user could make all of `/tmp` a working tree (CVE-2022-24765).
-fn check_owner(path: &Path, root: &Path) -> anyhow::Result<()> {
+fn check_owner(path: &Path, root: &Path) -> Result<(), RepoError> {
     let owner = path.symlink_metadata()?.uid();
     let is_expected = owner == geteuid().as_raw() || owner == root.metadata()?.uid();
-    ensure!(is_expected, "{path:?} belongs neither to you nor to the owner of {root:?}: use your own clone");
+    if !is_expected {
+        return Err(OriginError::ForeignOwner { path: path.to_owned(), root: root.to_owned() }.into());
+    }
     Ok(())
 }
 
-fn planted(link: &Path) -> anyhow::Error {
-    anyhow!(
-        "{link:?} refers to other files, and an archive or a workload may have planted it: use a new clone from the \
-         project's server"
-    )
+fn planted(link: &Path) -> RepoError {
+    OriginError::Planted { link: link.to_owned() }.into()
 }

@@ -5,13 +5,13 @@ use std::fs::File;
 use std::io::{ErrorKind, Seek};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
 use nova_local::disk;
 use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
 use nova_local_api::{Notes, Workload};
 use serde::Serialize;
 
+use crate::error::{OriginError, RepoError};
 use crate::git::{self, ObjectId};
 use crate::origin::Origin;
 use crate::snapshot::{Snapshot, Source};
@@ -54,14 +54,19 @@ pub struct FetchedRef {
 ///
 /// # Errors
 /// Fails without changing a ref if a new object is missing, or does not pass Git's strict checks.
-pub fn fetch(home: &Home, workload: &Workload, path: Option<&Path>) -> anyhow::Result<Fetched> {
+pub fn fetch(home: &Home, workload: &Workload, path: Option<&Path>) -> Result<Fetched, RepoError> {
     let workspace = Workspace::new(home, workload);
-    ensure!(workspace.exists(), "it was not run with --repo: copy its files with `nova cp`");
+    if !workspace.exists() {
+        return Err(RepoError::NoWorkspace);
+    }
 
     let _lock = workspace.lock()?;
     let mut record = workspace.load()?;
     let is_present = path.is_some() || record.origin.join(".git").exists();
-    ensure!(is_present, "{} is no longer a repository: name another with --repo", record.origin.display());
+    if !is_present {
+        return Err(OriginError::Gone { path: record.origin }.into());
+    }
+
     let origin = Origin::find(path.unwrap_or(&record.origin), &SharedPaths::load(home)?)?;
 
     if disk::is_low(home) {
@@ -100,13 +105,13 @@ pub fn fetch(home: &Home, workload: &Workload, path: Option<&Path>) -> anyhow::R
     record.fetched_commit = Some(commit.clone());
     record.snapshot_commit = Some(commit).filter(|commit| Some(commit) != head.as_ref());
     if let Err(error) = workspace.save(&record) {
-        notes.push(format!("warning: `nova rm` will not know of this fetch, and needs --discard: {error:#}"));
+        notes.push(format!("warning: `nova rm` will not know of this fetch, and needs --discard: {error}"));
     }
 
     Ok(Fetched { repository: origin.root, refs, has_uncommitted, omitted: snapshot.omitted, start, patch_base, notes })
 }
 
-fn import_snapshot(origin: &Origin, workspace: &Workspace, record: &Record) -> anyhow::Result<Snapshot> {
+fn import_snapshot(origin: &Origin, workspace: &Workspace, record: &Record) -> Result<Snapshot, RepoError> {
     let objects_dir = origin.objects_dir();
     let receiver_has_base = match &record.base {
         Some(base) => origin.has_commit(base)?,
@@ -121,12 +126,10 @@ fn import_snapshot(origin: &Origin, workspace: &Workspace, record: &Record) -> a
     Ok(snapshot)
 }
 
-fn import_pack(origin: &Origin, mut pack: File, scratch_dir: &Path) -> anyhow::Result<()> {
-    ensure!(
-        pack.metadata()?.len() <= space::usable(&origin.objects_dir()).bytes,
-        "the disk of {} is full: free some space, or name a clone on another disk with --repo",
-        origin.root.display()
-    );
+fn import_pack(origin: &Origin, mut pack: File, scratch_dir: &Path) -> Result<(), RepoError> {
+    if pack.metadata()?.len() > space::usable(&origin.objects_dir()).bytes {
+        return Err(OriginError::DiskFull { root: origin.root.clone() }.into());
+    }
 
     // Git leaves a refused pack where it was writing it.
     let quarantine = tempfile::tempdir_in(scratch_dir)?;
@@ -135,7 +138,9 @@ fn import_pack(origin: &Origin, mut pack: File, scratch_dir: &Path) -> anyhow::R
     checker.jail.write(quarantine.path());
 
     let args = ["index-pack", "--stdin", "--fsck-objects", &copy.to_string_lossy()];
-    checker.pipe_from_file(&args, pack.try_clone()?).context("its objects were refused")?;
+    checker
+        .pipe_from_file(&args, pack.try_clone()?)
+        .map_err(|cause| RepoError::ObjectsRefused { cause: Box::new(cause) })?;
     drop(quarantine);
 
     pack.rewind()?;
@@ -149,7 +154,7 @@ fn import_start(
     snapshot: &Snapshot,
     workload: &Workload,
     record: &mut Record,
-) -> anyhow::Result<()> {
+) -> Result<(), RepoError> {
     let Some(tree) = &record.start_tree else { return Ok(()) };
     if origin.git.has_tree(record.start_commit.as_ref(), tree)? {
         return Ok(());
@@ -164,7 +169,7 @@ fn import_start(
 
 /// Returns the snapshot's tree with the user's versions of the files that did not fit. Taking the work would otherwise
 /// delete or revert them.
-fn restore_oversized(origin: &Origin, snapshot: &Snapshot, record: &Record) -> anyhow::Result<ObjectId> {
+fn restore_oversized(origin: &Origin, snapshot: &Snapshot, record: &Record) -> Result<ObjectId, RepoError> {
     let known = record.applied_commit.as_ref().or(record.merged_commit.as_ref()).or(record.start_commit.as_ref());
     let Some(known) = known.filter(|_| !snapshot.oversized.is_empty()) else { return Ok(snapshot.tree.clone()) };
 
@@ -183,7 +188,7 @@ fn restore_oversized(origin: &Origin, snapshot: &Snapshot, record: &Record) -> a
 }
 
 /// Returns the latest commit that a fetch has made and the user has merged.
-fn find_merged(origin: &Origin, user_head: Option<&ObjectId>, record: &Record) -> anyhow::Result<Option<ObjectId>> {
+fn find_merged(origin: &Origin, user_head: Option<&ObjectId>, record: &Record) -> Result<Option<ObjectId>, RepoError> {
     let Some(user_head) = user_head else { return Ok(None) };
 
     for commit in record.snapshot_commit.iter().chain(&record.merged_commit) {
@@ -225,7 +230,7 @@ fn choose_parents(
     head: Option<&ObjectId>,
     record: &Record,
     notes: &mut Notes,
-) -> anyhow::Result<Vec<ObjectId>> {
+) -> Result<Vec<ObjectId>, RepoError> {
     let mut parents = Vec::from_iter(head.cloned());
 
     // The guest does not know the commit of an earlier fetch. Without it, the same changes would conflict.
@@ -261,7 +266,7 @@ fn check_merge_base(
     commit: &ObjectId,
     record: &Record,
     notes: &mut Notes,
-) -> anyhow::Result<Option<String>> {
+) -> Result<Option<String>, RepoError> {
     let Some(user_head) = user_head else { return Ok(None) };
     let bases = origin.git.query(&["merge-base", "--all", user_head.as_str(), commit.as_str()])?.unwrap_or_default();
     if bases.lines().count() == 1 {
@@ -280,7 +285,7 @@ fn commit_files(
     parents: &[ObjectId],
     previous: Option<&ObjectId>,
     message: &str,
-) -> anyhow::Result<ObjectId> {
+) -> Result<ObjectId, RepoError> {
     if let [parent] = parents
         && origin.git.has_tree(Some(parent), tree)?
     {
@@ -304,7 +309,7 @@ fn commit_files(
 }
 
 /// Warns about the new files of `tree` that a merge would handle badly. It overwrites an ignored file without asking.
-fn check_new_files(origin: &Origin, tree: &ObjectId) -> anyhow::Result<Notes> {
+fn check_new_files(origin: &Origin, tree: &ObjectId) -> Result<Notes, RepoError> {
     let listing = origin.git.pipe(&["ls-tree", "-r", "-z", "--name-only", tree.as_str()], b"")?;
     let mut paths = BTreeSet::from_iter(git::split_paths(&listing));
     for entry in origin.git.read_index()? {
@@ -354,14 +359,14 @@ fn name_commits(
 }
 
 /// Checks that the repository has every object that the commits need, as `git fetch` does.
-fn check_complete(origin: &Origin, commits: &BTreeMap<String, ObjectId>) -> anyhow::Result<()> {
+fn check_complete(origin: &Origin, commits: &BTreeMap<String, ObjectId>) -> Result<(), RepoError> {
     let mut args = vec!["rev-list", "--quiet", "--objects", "--stdin", "--not", "--all"];
     if origin.settings.is_partial_clone() {
         args.push("--exclude-promisor-objects");
     }
 
     let revisions = git::lines(commits.values().map(|commit| format!("{commit}^{{commit}}")));
-    origin.git.pipe(&args, &revisions).context("its history is incomplete in this repository")?;
+    origin.git.pipe(&args, &revisions).map_err(|cause| RepoError::IncompleteHistory { cause: Box::new(cause) })?;
     Ok(())
 }
 
@@ -370,7 +375,7 @@ fn update_refs(
     origin: &Origin,
     commits: BTreeMap<String, ObjectId>,
     replaceable: Option<&ObjectId>,
-) -> anyhow::Result<Vec<FetchedRef>> {
+) -> Result<Vec<FetchedRef>, RepoError> {
     let listing = origin.git.run(&["for-each-ref", "--format=%(refname:lstrip=1) %(objectname)", "refs/nova"])?;
     let existing: BTreeMap<_, _> = listing.lines().filter_map(|line| line.split_once(' ')).collect();
 
@@ -404,7 +409,7 @@ fn is_superseded(
     old: &ObjectId,
     new: &ObjectId,
     replaceable: Option<&ObjectId>,
-) -> anyhow::Result<bool> {
+) -> Result<bool, RepoError> {
     let dropped = origin.git.run(&["rev-list", "--max-count=2", old.as_str(), &format!("^{new}"), "--"])?;
     Ok(dropped.is_empty() || replaceable.is_some_and(|own| own.as_str() == dropped))
 }

@@ -6,10 +6,10 @@ use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 
-use crate::jail::{GitError, JailedGit};
+use crate::error::{GitError, RepoError};
+use crate::jail::JailedGit;
 
 /// The options with which `git ls-files` lists untracked files.
 pub(crate) const UNTRACKED: [&str; 2] = ["--others", "--exclude-standard"];
@@ -32,38 +32,38 @@ pub(crate) struct IndexEntry {
 
 impl JailedGit {
     /// Returns the output of a command, without the final newline.
-    pub(crate) fn run(&self, args: &[&str]) -> anyhow::Result<String> {
+    pub(crate) fn run(&self, args: &[&str]) -> Result<String, RepoError> {
         Ok(String::from_utf8_lossy(&self.pipe(args, b"")?).trim_end_matches('\n').to_owned())
     }
 
     /// Like [`Self::run`], for a command whose exit code 1 means that there is no result.
-    pub(crate) fn query(&self, args: &[&str]) -> anyhow::Result<Option<String>> {
+    pub(crate) fn query(&self, args: &[&str]) -> Result<Option<String>, RepoError> {
         match self.run(args) {
-            Err(error) if error.downcast_ref().is_some_and(GitError::is_no_result) => Ok(None),
+            Err(RepoError::Git(error)) if error.is_no_result() => Ok(None),
             output => output.map(Some),
         }
     }
 
     /// Returns the object that `revision` names, if there is one.
-    pub(crate) fn find(&self, revision: &str) -> anyhow::Result<Option<ObjectId>> {
+    pub(crate) fn find(&self, revision: &str) -> Result<Option<ObjectId>, RepoError> {
         let output = self.pipe(&["cat-file", "--batch-check=%(objectname)"], &lines([revision]))?;
         Ok(ObjectId::parse(String::from_utf8_lossy(&output).trim_end()).ok())
     }
 
     /// Returns whether `commit` exists, and has exactly the files of `tree`.
-    pub(crate) fn has_tree(&self, commit: Option<&ObjectId>, tree: &ObjectId) -> anyhow::Result<bool> {
+    pub(crate) fn has_tree(&self, commit: Option<&ObjectId>, tree: &ObjectId) -> Result<bool, RepoError> {
         let Some(commit) = commit else { return Ok(false) };
         Ok(self.find(&format!("{commit}^{{tree}}"))?.as_ref() == Some(tree))
     }
 
-    pub(crate) fn read_index(&self) -> anyhow::Result<Vec<IndexEntry>> {
+    pub(crate) fn read_index(&self) -> Result<Vec<IndexEntry>, RepoError> {
         let output = self.pipe(&["ls-files", "-z", "--stage", "-v"], b"")?;
         let entries: Option<Vec<_>> = split(&output).map(IndexEntry::parse).collect();
-        entries.context("git listed an invalid index entry")
+        Ok(entries.ok_or(GitError::InvalidIndexEntry)?)
     }
 
     /// Fills the index, without timestamps or flags.
-    pub(crate) fn write_index(&self, entries: &[IndexEntry]) -> anyhow::Result<()> {
+    pub(crate) fn write_index(&self, entries: &[IndexEntry]) -> Result<(), RepoError> {
         let mut input = Vec::new();
         for IndexEntry { mode, id, stage, path, .. } in entries {
             write!(input, "{mode} {id} {stage}\t")?;
@@ -74,7 +74,7 @@ impl JailedGit {
     }
 
     /// Sets the skip-worktree bit, so that missing files do not count as deleted.
-    pub(crate) fn skip(&self, paths: &[&Path]) -> anyhow::Result<()> {
+    pub(crate) fn skip(&self, paths: &[&Path]) -> Result<(), RepoError> {
         if !paths.is_empty() {
             self.pipe(&["update-index", "--skip-worktree", "-z", "--stdin"], &join_paths(paths))?;
         }
@@ -82,20 +82,22 @@ impl JailedGit {
     }
 
     /// Lists the untracked files that are not ignored, and [nested repositories](is_repository).
-    pub(crate) fn untracked(&self) -> anyhow::Result<Vec<PathBuf>> {
+    pub(crate) fn untracked(&self) -> Result<Vec<PathBuf>, RepoError> {
         self.list_files(&UNTRACKED)
     }
 
-    pub(crate) fn list_files(&self, options: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
+    pub(crate) fn list_files(&self, options: &[&str]) -> Result<Vec<PathBuf>, RepoError> {
         let output = self.pipe(&[&["ls-files", "-z"], options].concat(), b"")?;
         Ok(split_paths(&output))
     }
 }
 
 impl ObjectId {
-    pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
+    pub(crate) fn parse(text: &str) -> Result<Self, RepoError> {
         let is_valid = matches!(text.len(), 40 | 64) && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-        ensure!(is_valid, "invalid Git object ID");
+        if !is_valid {
+            return Err(GitError::InvalidObjectId.into());
+        }
         Ok(Self(text.to_ascii_lowercase()))
     }
 

@@ -9,7 +9,6 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::thread::{self, ScopedJoinHandle};
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use nova_daemon::files::{parent_dir, read_bounded};
@@ -18,6 +17,7 @@ use nova_local::admin::poll;
 use nova_local::host;
 use rustix::fs::{MemfdFlags, memfd_create};
 
+use crate::error::{GitError, RepoError};
 use crate::space::DiskWatch;
 
 /// A directory that does not exist.
@@ -62,18 +62,9 @@ pub(crate) struct JailedGit {
     wrapper: Vec<OsString>,
 }
 
-/// A command that has failed.
-#[derive(Debug, thiserror::Error)]
-#[error("git: {message}")]
-pub(crate) struct GitError {
-    code: Option<i32>,
-    /// The end of its error output, which may quote a guest, with control characters escaped.
-    message: String,
-}
-
 impl JailedGit {
     /// Describes a jail without a repository.
-    pub(crate) fn new() -> anyhow::Result<Self> {
+    pub(crate) fn new() -> Result<Self, RepoError> {
         let mut jail = Jail::new(Role::RepositoryTool, None);
         for (name, value) in VARIABLES {
             jail.env(name, value);
@@ -97,8 +88,8 @@ impl JailedGit {
     }
 
     /// Returns a copy that can also write to `dir`, as its owner.
-    pub(crate) fn writing(&self, dir: &Path) -> anyhow::Result<Self> {
-        let metadata = dir.symlink_metadata().with_context(|| format!("failed to read {dir:?}"))?;
+    pub(crate) fn writing(&self, dir: &Path) -> Result<Self, RepoError> {
+        let metadata = dir.symlink_metadata().map_err(|cause| RepoError::Read { path: dir.to_owned(), cause })?;
 
         let mut git = self.clone();
         git.jail.write(dir);
@@ -112,17 +103,17 @@ impl JailedGit {
     }
 
     /// Runs a command with `input`, and returns its output.
-    pub(crate) fn pipe(&self, args: &[&str], input: &[u8]) -> anyhow::Result<Vec<u8>> {
+    pub(crate) fn pipe(&self, args: &[&str], input: &[u8]) -> Result<Vec<u8>, RepoError> {
         self.pipe_from_file(args, input_file(input)?)
     }
 
-    pub(crate) fn pipe_from_file(&self, args: &[&str], input: File) -> anyhow::Result<Vec<u8>> {
+    pub(crate) fn pipe_from_file(&self, args: &[&str], input: File) -> Result<Vec<u8>, RepoError> {
         let mut command = self.command("git", &self.options, args)?;
         self.execute(command.stdin(input).stdout(Stdio::piped()))
     }
 
     /// Like [`Self::pipe`], and returns the output as a temporary file in `dir`.
-    pub(crate) fn pipe_to_file(&self, args: &[&str], input: &[u8], dir: &Path) -> anyhow::Result<File> {
+    pub(crate) fn pipe_to_file(&self, args: &[&str], input: &[u8], dir: &Path) -> Result<File, RepoError> {
         let mut output = tempfile::tempfile_in(dir)?;
         let mut command = self.command("git", &self.options, args)?;
         self.execute(command.stdin(input_file(input)?).stdout(output.try_clone()?))?;
@@ -132,14 +123,14 @@ impl JailedGit {
     }
 
     /// Runs find(1) on `dir`, parts of which this process may be unable to read.
-    pub(crate) fn search(&self, dir: &Path, expression: &[&str]) -> anyhow::Result<Vec<u8>> {
+    pub(crate) fn search(&self, dir: &Path, expression: &[&str]) -> Result<Vec<u8>, RepoError> {
         let options = [dir.display().to_string(), "-ignore_readdir_race".to_owned()];
         let mut command = self.command("find", &options, expression)?;
         self.execute(command.stdin(Stdio::null()).stdout(Stdio::piped()))
     }
 
-    fn command(&self, name: &str, options: &[String], args: &[&str]) -> anyhow::Result<Command> {
-        let program = host::find(name).with_context(|| format!("{name} is missing: install it"))?.canonicalize()?;
+    fn command(&self, name: &str, options: &[String], args: &[&str]) -> Result<Command, RepoError> {
+        let program = host::find(name).ok_or_else(|| GitError::Missing { name: name.to_owned() })?.canonicalize()?;
 
         // A relocatable build has its libraries in `$ORIGIN/../lib`. The jail has no `/proc` to derive that from.
         let bin_dir = parent_dir(&program);
@@ -161,8 +152,8 @@ impl JailedGit {
     }
 
     /// Runs a command to completion. Its output and errors stay in memory, since the disk may be full.
-    fn execute(&self, command: &mut Command) -> anyhow::Result<Vec<u8>> {
-        let mut child = command.stderr(Stdio::piped()).spawn().context("failed to start the jail of git")?;
+    fn execute(&self, command: &mut Command) -> Result<Vec<u8>, RepoError> {
+        let mut child = command.stderr(Stdio::piped()).spawn().map_err(|cause| GitError::Spawn { cause })?;
         let stdout = child.stdout.take();
         let stderr = child.stderr.take();
 
@@ -172,7 +163,7 @@ impl JailedGit {
 
             let status = self.wait(&mut child);
             if status.is_err() {
-                killpg(Pid::from_raw(child.id().cast_signed()), Signal::SIGKILL)?;
+                killpg(Pid::from_raw(child.id().cast_signed()), Signal::SIGKILL).map_err(io::Error::from)?;
                 child.wait()?;
             }
 
@@ -182,22 +173,18 @@ impl JailedGit {
         })
     }
 
-    fn wait(&self, child: &mut Child) -> anyhow::Result<ExitStatus> {
+    fn wait(&self, child: &mut Child) -> Result<ExitStatus, GitError> {
         let watch = self.watched.as_deref().map(DiskWatch::start);
 
         let status = poll(self.timeout, || {
             let status = child.try_wait()?;
             let is_filling = status.is_none() && watch.as_ref().is_some_and(DiskWatch::is_exhausted);
-            ensure!(!is_filling, "the disk is nearly full");
+            if is_filling {
+                return Err(GitError::DiskFull);
+            }
             Ok(status)
         })?;
-        status.with_context(|| format!("git did not finish within {:?}", self.timeout))
-    }
-}
-
-impl GitError {
-    pub(crate) fn is_no_result(&self) -> bool {
-        self.code == Some(1)
+        status.ok_or(GitError::Timeout { limit: self.timeout })
     }
 }
 
@@ -212,7 +199,7 @@ pub(crate) fn check_exit(status: ExitStatus, errors: &[u8]) -> Result<(), GitErr
         None if text.is_empty() => status.to_string(),
         None => text,
     };
-    Err(GitError { code: status.code(), message: nova_daemon::terminal::escape(&tail).to_string() })
+    Err(GitError::Failed { code: status.code(), message: nova_daemon::terminal::escape(&tail).to_string() })
 }
 
 /// Returns a file to use as standard input. Unlike a pipe, it cannot deadlock with the output.
@@ -223,10 +210,10 @@ fn input_file(contents: &[u8]) -> io::Result<File> {
     Ok(file)
 }
 
-fn join(reader: Option<ScopedJoinHandle<'_, io::Result<Vec<u8>>>>) -> anyhow::Result<Vec<u8>> {
+fn join(reader: Option<ScopedJoinHandle<'_, io::Result<Vec<u8>>>>) -> Result<Vec<u8>, GitError> {
     let Some(reader) = reader else { return Ok(Vec::new()) };
     let bytes = reader.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-    bytes.context("failed to read the output of git")
+    bytes.map_err(|cause| GitError::Output { cause })
 }
 
 /// Reads a stream to its end, and returns the last part. Git prints its error after any number of warnings.

@@ -13,6 +13,7 @@
 
 mod copy;
 mod dirs;
+mod error;
 mod fetch;
 mod git;
 mod jail;
@@ -26,33 +27,34 @@ mod workspace;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
-use anyhow::bail;
 use nova_local::home::Home;
 use nova_local_api::Workload;
 
 pub use self::copy::copy;
+use self::error::UnfetchedWork;
+pub use self::error::{GitError, OriginError, RepoError, SnapshotError, UnfetchedError};
 pub use self::fetch::{Fetched, FetchedRef, fetch};
 pub use self::origin::Origin;
 use self::snapshot::{Snapshot, Source};
 pub use self::workspace::Workspace;
 
 /// Fails if removing the workload would, or might, delete work that the user has not fetched. Blocks.
-pub fn check_fetched(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+pub fn check_fetched(home: &Home, workload: &Workload) -> Result<(), UnfetchedError> {
     let workspace = Workspace::new(home, workload);
     if !workspace.exists() {
         return Ok(());
     }
 
-    let name = &workload.name;
-    let problem = match describe_unfetched(&workspace, name) {
-        Ok(None) => return Ok(()),
-        Ok(Some(problem)) => problem,
-        Err(error) => format!("{name} may have unfetched work ({error:#}): save it with `nova cp`"),
-    };
-    bail!("{problem}, or delete it with `nova rm --discard {name}`")
+    match find_unfetched(&workspace) {
+        Ok(None) => Ok(()),
+        Ok(Some(work)) => Err(UnfetchedError { name: workload.name.clone(), work }),
+        Err(cause) => {
+            Err(UnfetchedError { name: workload.name.clone(), work: UnfetchedWork::Unknown(Box::new(cause)) })
+        }
+    }
 }
 
-fn describe_unfetched(workspace: &Workspace, name: &str) -> anyhow::Result<Option<String>> {
+fn find_unfetched(workspace: &Workspace) -> Result<Option<UnfetchedWork>, RepoError> {
     let _lock = workspace.lock()?;
     let record = workspace.load()?;
     let source = Source {
@@ -65,11 +67,10 @@ fn describe_unfetched(workspace: &Workspace, name: &str) -> anyhow::Result<Optio
     let snapshot = Snapshot::take(&source)?;
 
     if !snapshot.is_saved(&record)? {
-        return Ok(Some(format!("{name} has unfetched work: run `nova fetch {name}`")));
+        return Ok(Some(UnfetchedWork::Changes));
     }
 
-    let omitted = snapshot.omitted.first();
-    Ok(omitted.map(|part| format!("`nova fetch {name}` leaves out {part}: save it with `nova cp`")))
+    Ok(snapshot.omitted.first().cloned().map(UnfetchedWork::Omitted))
 }
 
 /// Describes a problem of some files, unless there are none.

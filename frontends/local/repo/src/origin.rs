@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
 use nova_local::host;
 use nova_local::shares::SharedPaths;
 
 use crate::dirs::{self, GitDirs};
+use crate::error::{OriginError, RepoError};
 use crate::git::{self, ObjectId, UNTRACKED};
 use crate::jail::{DEFAULT_TIMEOUT, JailedGit, LIST_TIMEOUT};
 use crate::settings::{ATTRIBUTES_KEY, EXCLUDES_KEY, Settings};
@@ -40,25 +40,29 @@ impl Origin {
     ///
     /// # Errors
     /// Fails if there is none, or if its `.git` refers to files that are not its own.
-    pub fn find(path: &Path, shared: &SharedPaths) -> anyhow::Result<Self> {
+    pub fn find(path: &Path, shared: &SharedPaths) -> Result<Self, RepoError> {
         let real = shared.resolve(path)?;
-        ensure!(real.is_dir(), "{} is not a directory", path.display());
+        if !real.is_dir() {
+            return Err(OriginError::NotDirectory { path: path.to_owned() }.into());
+        }
 
         let Some(root) = real.ancestors().find(|dir| dir.join(".git").exists()) else {
-            bail!("{} is not in a Git working tree: run `git init` there", real.display());
+            return Err(OriginError::NoWorkingTree { path: real.clone() }.into());
         };
-        ensure!(root.to_str().is_some(), "{} is not UTF-8: rename it", root.display());
+        if root.to_str().is_none() {
+            return Err(OriginError::NotUtf8 { root: root.to_owned() }.into());
+        }
 
-        let origin = Self::open(root, real.strip_prefix(root)?, shared)?;
+        let origin = Self::open(root, real.strip_prefix(root).map_err(std::io::Error::other)?, shared)?;
 
         // A repository of dotfiles contains every other directory in the user's home.
         if root != real && !origin.git.read_index()?.iter().any(|entry| entry.path.starts_with(&origin.prefix)) {
-            bail!("{real:?} has no tracked files: run `git init` there, or name the repository {root:?}");
+            return Err(OriginError::Untracked { real: real.clone(), root: root.to_owned() }.into());
         }
         Ok(origin)
     }
 
-    fn open(root: &Path, prefix: &Path, shared: &SharedPaths) -> anyhow::Result<Self> {
+    fn open(root: &Path, prefix: &Path, shared: &SharedPaths) -> Result<Self, RepoError> {
         let git = JailedGit::new()?;
         let dirs = GitDirs::find(root, &git)?;
 
@@ -70,7 +74,7 @@ impl Origin {
 
         git.timeout = LIST_TIMEOUT;
         // Unlike `git config`, this fails on a format that the host's Git does not know.
-        let object_format = git.run(&["rev-parse", "--show-object-format"]).with_context(describe_unreadable)?;
+        let object_format = git.run(&["rev-parse", "--show-object-format"]).map_err(unreadable)?;
         let settings = Settings::read(&git)?;
         git.jail.file(dirs.common.join("config"), settings.repository_config()?);
         git.timeout = DEFAULT_TIMEOUT;
@@ -90,16 +94,16 @@ impl Origin {
     }
 
     /// Returns a Git that can add objects. It parses a guest's pack, so hooks and refs stay read-only.
-    pub(crate) fn object_writer(&self) -> anyhow::Result<JailedGit> {
+    pub(crate) fn object_writer(&self) -> Result<JailedGit, RepoError> {
         self.git.writing(&self.objects_dir())
     }
 
-    pub(crate) fn ref_writer(&self) -> anyhow::Result<JailedGit> {
+    pub(crate) fn ref_writer(&self) -> Result<JailedGit, RepoError> {
         self.git.writing(&self.dirs.common)
     }
 
     /// Returns the commits at which the history of a shallow clone ends.
-    pub(crate) fn shallow_commits(&self) -> anyhow::Result<Vec<ObjectId>> {
+    pub(crate) fn shallow_commits(&self) -> Result<Vec<ObjectId>, RepoError> {
         let contents = dirs::read(&self.dirs.common.join("shallow"))?.unwrap_or_default();
         String::from_utf8_lossy(&contents).lines().map(ObjectId::parse).collect()
     }
@@ -109,7 +113,7 @@ impl Origin {
     }
 
     /// Returns whether both commits exist, and `commit` is in the history of `descendant`.
-    pub(crate) fn is_ancestor(&self, commit: &ObjectId, descendant: &ObjectId) -> anyhow::Result<bool> {
+    pub(crate) fn is_ancestor(&self, commit: &ObjectId, descendant: &ObjectId) -> Result<bool, RepoError> {
         if commit == descendant {
             return Ok(true);
         }
@@ -121,12 +125,12 @@ impl Origin {
         Ok(result?.is_some())
     }
 
-    pub(crate) fn has_commit(&self, commit: &ObjectId) -> anyhow::Result<bool> {
+    pub(crate) fn has_commit(&self, commit: &ObjectId) -> Result<bool, RepoError> {
         Ok(self.git.find(&format!("{commit}^{{commit}}"))?.is_some())
     }
 
     /// Returns the user's and the repository's ignore patterns that are in no `.gitignore`.
-    pub(crate) fn excludes(&self) -> anyhow::Result<String> {
+    pub(crate) fn excludes(&self) -> Result<String, RepoError> {
         let global = match &self.user_excludes {
             Some(path) => dirs::read(path)?.unwrap_or_default(),
             None => Vec::new(),
@@ -137,7 +141,7 @@ impl Origin {
     }
 
     /// Like [`JailedGit::untracked`], and also applies the repository's own `core.excludesFile`.
-    pub(crate) fn untracked(&self) -> anyhow::Result<Vec<PathBuf>> {
+    pub(crate) fn untracked(&self) -> Result<Vec<PathBuf>, RepoError> {
         match self.repository_file(EXCLUDES_KEY).filter(|file| self.is_in_jail(file)) {
             Some(file) => self.git.list_files(&[UNTRACKED, ["--exclude-from", &file.to_string_lossy()]].concat()),
             None => self.git.untracked(),
@@ -145,25 +149,20 @@ impl Origin {
     }
 
     /// Fails if the user's own Git may ignore or filter more files than the jailed one. A copy could then have secrets.
-    pub(crate) fn check_selection(&self) -> anyhow::Result<()> {
+    pub(crate) fn check_selection(&self) -> Result<(), RepoError> {
         if let Some(file) = self.repository_file(EXCLUDES_KEY).filter(|file| !self.is_in_jail(file)) {
-            bail!(
-                "the repository's core.excludesFile names {file:?}, which is outside it: unset that, and add the \
-                 patterns that you need to .git/info/exclude"
-            );
+            return Err(OriginError::ExternalExcludes { file }.into());
         }
         if self.repository_file(ATTRIBUTES_KEY).is_some() {
-            bail!("the repository sets core.attributesFile: unset that, and use .git/info/attributes");
+            return Err(OriginError::AttributesFile.into());
         }
 
         for file in self.settings.skipped_includes.iter().filter_map(|file| real_file(&self.root.join(file))) {
             let contents = dirs::read(&file)?.unwrap_or_default();
             let text = String::from_utf8_lossy(&contents).to_ascii_lowercase();
-            ensure!(
-                !SELECTION_WORDS.iter().any(|word| text.contains(word)),
-                "the repository's configuration includes {file:?}, whose ignore patterns would not apply: remove that \
-                 include, and if the file is yours, add it to your global configuration with includeIf"
-            );
+            if SELECTION_WORDS.iter().any(|word| text.contains(word)) {
+                return Err(OriginError::SkippedInclude { file }.into());
+            }
         }
         Ok(())
     }
@@ -180,7 +179,10 @@ impl Origin {
     }
 
     /// Returns those of `paths` that have a `filter` attribute.
-    pub(crate) fn filtered<'a>(&self, paths: impl Iterator<Item = &'a PathBuf>) -> anyhow::Result<BTreeSet<PathBuf>> {
+    pub(crate) fn filtered<'a>(
+        &self,
+        paths: impl Iterator<Item = &'a PathBuf>,
+    ) -> Result<BTreeSet<PathBuf>, RepoError> {
         let output = self.git.pipe(&["check-attr", "-z", "--stdin", "filter"], &git::join_paths(paths))?;
 
         let mut filtered = BTreeSet::new();
@@ -194,9 +196,9 @@ impl Origin {
 }
 
 /// nova ignores `PATH`, so its Git may be older than the one that created the repository.
-fn describe_unreadable() -> String {
+fn unreadable(cause: RepoError) -> OriginError {
     let program = host::find("git").unwrap_or_else(|| "git".into());
-    format!("{} cannot read it (to use another Git, set NOVA_PATH to its directory)", program.display())
+    OriginError::Unreadable { program, cause: Box::new(cause) }
 }
 
 /// Points `key` to one of the user's own files, and returns that if it exists.

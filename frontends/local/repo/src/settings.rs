@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, ensure};
 use nova_daemon::files::parent_dir;
 use nova_local::host;
 
+use crate::error::{GitError, OriginError, RepoError};
 use crate::git;
 use crate::jail::{JailedGit, NO_DIR, check_exit};
 
@@ -49,9 +49,9 @@ struct Setting {
 
 impl Settings {
     /// Reads the settings of the repository in the jail of `git`.
-    pub(crate) fn read(git: &JailedGit) -> anyhow::Result<Self> {
+    pub(crate) fn read(git: &JailedGit) -> Result<Self, RepoError> {
         let mut settings = Self::default();
-        settings.add_user_file(git, None, 0).context("failed to read your Git configuration")?;
+        settings.add_user_file(git, None, 0).map_err(|cause| RepoError::UserConfig { cause: Box::new(cause) })?;
 
         let output = git.pipe(&["config", "-z", "--show-origin", "--list"], b"")?;
         let mut read = BTreeSet::new();
@@ -68,12 +68,12 @@ impl Settings {
     }
 
     /// Returns the configuration file of a copy.
-    pub(crate) fn comparison_config(&self) -> anyhow::Result<String> {
+    pub(crate) fn comparison_config(&self) -> Result<String, RepoError> {
         self.render(&COMPARISON_KEYS)
     }
 
     /// Returns the file that replaces the repository's configuration.
-    pub(crate) fn repository_config(&self) -> anyhow::Result<String> {
+    pub(crate) fn repository_config(&self) -> Result<String, RepoError> {
         let mut keys: Vec<&str> = self.repository.keys().map(String::as_str).collect();
         keys.retain(|key| key.starts_with("extensions.") && !DROPPED_EXTENSIONS.contains(key));
         keys.extend(COMPARISON_KEYS);
@@ -108,8 +108,10 @@ impl Settings {
     }
 
     /// Adds one file, or else all of those that Git finds by itself.
-    fn add_user_file(&mut self, git: &JailedGit, file: Option<&Path>, depth: usize) -> anyhow::Result<()> {
-        ensure!(depth <= MAX_INCLUDE_DEPTH, "its includes form a cycle");
+    fn add_user_file(&mut self, git: &JailedGit, file: Option<&Path>, depth: usize) -> Result<(), RepoError> {
+        if depth > MAX_INCLUDE_DEPTH {
+            return Err(RepoError::IncludeCycle);
+        }
 
         for Setting { file, key, value } in list_user_settings(file)? {
             let Some(condition) = key.strip_prefix("includeif.").and_then(|rest| rest.strip_suffix(".path")) else {
@@ -126,13 +128,16 @@ impl Settings {
         Ok(())
     }
 
-    fn render(&self, keys: &[&str]) -> anyhow::Result<String> {
+    fn render(&self, keys: &[&str]) -> Result<String, RepoError> {
         let mut config = String::new();
         for key in keys {
             let Some(value) = self.repository.get(*key).or(self.user.get(*key)) else { continue };
             let Some((section, name)) = key.split_once('.') else { continue };
 
-            ensure!(is_word(name) && is_word(value), "the Git setting {key:?} has an unsupported value: unset it");
+            if !is_word(name) || !is_word(value) {
+                return Err(OriginError::UnsupportedSetting { key: (*key).to_owned() }.into());
+            }
+
             config += &format!("[{section}]\n\t{name} = {value}\n");
         }
         Ok(config)
@@ -140,7 +145,7 @@ impl Settings {
 }
 
 /// This is the only Git command outside the jail. It finds no repository.
-fn list_user_settings(file: Option<&Path>) -> anyhow::Result<Vec<Setting>> {
+fn list_user_settings(file: Option<&Path>) -> Result<Vec<Setting>, RepoError> {
     let mut command = Command::new("git");
     command.current_dir("/").env("GIT_DIR", NO_DIR).env_remove("GIT_CONFIG").stdin(Stdio::null());
     command.args(["config", "-z", "--show-origin", "--includes"]);
@@ -149,7 +154,7 @@ fn list_user_settings(file: Option<&Path>) -> anyhow::Result<Vec<Setting>> {
     }
     command.args(["--get-regexp", r"^(core|includeif)\."]);
 
-    let output = command.output().context("failed to run git; install it")?;
+    let output = command.output().map_err(|cause| GitError::Run { cause })?;
     match check_exit(output.status, &output.stderr) {
         Err(error) if !error.is_no_result() => Err(error.into()),
         _ => Ok(parse(&output.stdout)),
@@ -170,7 +175,7 @@ fn parse(output: &[u8]) -> Vec<Setting> {
 }
 
 /// Returns whether the condition of an `includeIf` is true for the repository.
-fn holds(git: &JailedGit, condition: &str) -> anyhow::Result<bool> {
+fn holds(git: &JailedGit, condition: &str) -> Result<bool, RepoError> {
     let mut git = git.clone();
     git.jail.file(PROBE_PATH, "[nova]\n\tincluded\n");
     git.jail.env("GIT_CONFIG_COUNT", "1");

@@ -8,8 +8,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{bail, ensure};
-
+use crate::error::{RepoError, SnapshotError};
 use crate::git::{self, IndexEntry, ObjectId};
 use crate::jail::{JailedGit, LIST_TIMEOUT};
 use crate::space::{Budget, ScratchDir};
@@ -74,7 +73,7 @@ struct GuestState {
 
 impl Snapshot {
     /// Reads a working tree. If its `.git` is damaged, the result has only the files.
-    pub(crate) fn take(source: &Source<'_>) -> anyhow::Result<Self> {
+    pub(crate) fn take(source: &Source<'_>) -> Result<Self, RepoError> {
         let mut guest = JailedGit::new()?.in_repository(source.dir, Path::new(".git"));
         guest.timeout = LIST_TIMEOUT;
 
@@ -82,18 +81,18 @@ impl Snapshot {
         let listing = guest.search(source.dir, &["-path", "*/.git*", "-xtype", "p", "-printf", r"%P\0"]);
         let fifos = git::split_paths(&listing.unwrap_or_default());
         if let Some(fifo) = fifos.iter().find(|path| !path.starts_with(".git")) {
-            bail!("{} is a FIFO, which Git cannot read", quote(fifo));
+            return Err(SnapshotError::Fifo { quoted_path: quote(fifo) }.into());
         }
 
         let state = GuestState::read(&guest, source.dir, &fifos);
         state.and_then(|state| Self::build(source, state)).or_else(|error| {
-            let omitted = vec![format!("the unreadable history in .git ({error:#})")];
+            let omitted = vec![format!("the unreadable history in .git ({error})")];
             Self::build(source, GuestState { omitted, ..GuestState::default() })
         })
     }
 
     /// If the guest has committed or staged more than there is room for, returns a snapshot of only its files.
-    pub(crate) fn shrink_to_fit(self, source: &Source<'_>) -> anyhow::Result<Self> {
+    pub(crate) fn shrink_to_fit(self, source: &Source<'_>) -> Result<Self, RepoError> {
         let args = ["rev-list", "--objects", "--disk-usage", "--missing=allow-any", "--stdin"];
         let usage = self.scratch.pipe(&args, &self.new_revisions(source)?)?;
         if self.budget.fits(String::from_utf8_lossy(&usage).trim_end().parse()?) {
@@ -115,7 +114,7 @@ impl Snapshot {
     }
 
     /// Returns whether the user has all of its commits and files.
-    pub(crate) fn is_saved(&self, record: &Record) -> anyhow::Result<bool> {
+    pub(crate) fn is_saved(&self, record: &Record) -> Result<bool, RepoError> {
         if !self.commits_beyond(record.base.iter().chain(&record.saved_commits))?.is_empty() {
             return Ok(false);
         }
@@ -131,13 +130,13 @@ impl Snapshot {
     }
 
     /// Returns a pack of the objects that the receiver may lack.
-    pub(crate) fn pack(&self, source: &Source<'_>) -> anyhow::Result<File> {
+    pub(crate) fn pack(&self, source: &Source<'_>) -> Result<File, RepoError> {
         // Without deltas, the pack cannot expand much when it is checked.
         let args = ["pack-objects", "-q", "--revs", "--stdout", "--no-sparse", "--window=0", "--no-reuse-object"];
         self.scratch.pipe_to_file(&args, &self.new_revisions(source)?, self.scratch_dir())
     }
 
-    fn new_revisions(&self, source: &Source<'_>) -> anyhow::Result<Vec<u8>> {
+    fn new_revisions(&self, source: &Source<'_>) -> Result<Vec<u8>, RepoError> {
         let mut revisions = git::lines(self.commits().chain([&self.tree]));
         if let Some(base) = &source.record.base
             && self.scratch.find(&format!("{base}^{{tree}}"))?.is_some()
@@ -149,7 +148,7 @@ impl Snapshot {
     }
 
     /// Returns an index of the commit that was copied, in which the same files are outside a sparse checkout.
-    fn into_base_index(self, record: &Record) -> anyhow::Result<Vec<IndexEntry>> {
+    fn into_base_index(self, record: &Record) -> Result<Vec<IndexEntry>, RepoError> {
         let Some(base) = &record.base else { return Ok(Vec::new()) };
         let current = self.scratch.read_index()?;
         let skipped: BTreeSet<_> = current.iter().filter(|entry| entry.is_skipped).map(|entry| &entry.path).collect();
@@ -162,7 +161,7 @@ impl Snapshot {
         Ok(index)
     }
 
-    fn build(source: &Source<'_>, state: GuestState) -> anyhow::Result<Self> {
+    fn build(source: &Source<'_>, state: GuestState) -> Result<Self, RepoError> {
         let Source { workspace, record, dir, destination, .. } = source;
         let GuestState { objects, head, tips, index, mut omitted } = state;
 
@@ -183,12 +182,14 @@ impl Snapshot {
 
         let new = snapshot.commits_beyond(record.base.iter().chain(&snapshot.head))?;
         snapshot.tips.retain(|tip| new.contains(&tip.commit));
-        ensure!(snapshot.tips.len() <= MAX_TIPS, "it has more than {MAX_TIPS} new branches, tags and stashes");
+        if snapshot.tips.len() > MAX_TIPS {
+            return Err(SnapshotError::TooManyTips { max: MAX_TIPS }.into());
+        }
         Ok(snapshot)
     }
 
     /// Returns the commits that are not in the history of `known`, some of which the guest may have deleted.
-    fn commits_beyond<'b>(&self, known: impl Iterator<Item = &'b ObjectId>) -> anyhow::Result<BTreeSet<ObjectId>> {
+    fn commits_beyond<'b>(&self, known: impl Iterator<Item = &'b ObjectId>) -> Result<BTreeSet<ObjectId>, RepoError> {
         let mut revisions = git::lines(self.commits());
         revisions.extend(git::lines(known.map(|commit| format!("^{commit}"))));
 
@@ -198,9 +199,13 @@ impl Snapshot {
 }
 
 impl GuestState {
-    fn read(guest: &JailedGit, dir: &Path, fifos: &[PathBuf]) -> anyhow::Result<Self> {
-        ensure!(fifos.is_empty(), "it contains a FIFO");
-        ensure!(guest.run(&["rev-parse", "--git-common-dir"])? == ".git", "it refers to another directory");
+    fn read(guest: &JailedGit, dir: &Path, fifos: &[PathBuf]) -> Result<Self, RepoError> {
+        if !fifos.is_empty() {
+            return Err(SnapshotError::FifoInGitDir.into());
+        }
+        if guest.run(&["rev-parse", "--git-common-dir"])? != ".git" {
+            return Err(SnapshotError::ForeignGitDir.into());
+        }
 
         let mut omitted = Vec::new();
         // `for-each-ref` skips a damaged ref, such as the empty file that a crash can leave.
@@ -221,7 +226,7 @@ impl GuestState {
     }
 }
 
-fn list_tips(guest: &JailedGit) -> anyhow::Result<Vec<Tip>> {
+fn list_tips(guest: &JailedGit) -> Result<Vec<Tip>, RepoError> {
     let mut tips = Vec::new();
     for line in guest.run(&["for-each-ref", "--format=%(refname) %(*objectname) %(objectname)"])?.lines() {
         // Only an annotated tag has all three fields.
@@ -242,7 +247,7 @@ fn list_tips(guest: &JailedGit) -> anyhow::Result<Vec<Tip>> {
 }
 
 /// Creates an empty repository that can read `objects`. See gitrepository-layout(5).
-fn create_scratch(dir: &Path, source: &Source<'_>, objects: Option<PathBuf>) -> anyhow::Result<JailedGit> {
+fn create_scratch(dir: &Path, source: &Source<'_>, objects: Option<PathBuf>) -> Result<JailedGit, RepoError> {
     let record = source.record;
     for name in ["info", "refs", "objects", "objects/info"] {
         fs::create_dir(dir.join(name))?;

@@ -9,6 +9,8 @@ use nova_local::disk::{self, Resource};
 use nova_local::home::Home;
 use nova_local::trash;
 
+use crate::error::RepoError;
+
 /// A tmpfs on every common distribution.
 const MEMORY_DIR: &str = "/dev/shm";
 /// Bounds a scratch directory in memory.
@@ -33,7 +35,7 @@ pub(crate) struct DiskWatch<'a> {
 
 impl ScratchDir {
     /// Creates the directory in the workspace, whose lock the caller holds, or in memory if that disk is low.
-    pub(crate) fn create(home: &Home, workspace_dir: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn create(home: &Home, workspace_dir: &Path) -> Result<Self, RepoError> {
         let on_disk = workspace_dir.join("scratch");
         trash::remove_tree(&on_disk)?;
 

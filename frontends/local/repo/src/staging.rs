@@ -6,6 +6,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use crate::error::RepoError;
 use crate::git::{self, IndexEntry, ObjectId};
 use crate::jail::JailedGit;
 use crate::space::{BLOCK_BYTES, Budget};
@@ -31,7 +32,7 @@ struct Selector<'a> {
 }
 
 /// Stages the working tree `dir` on top of `index`, as `git add --all` does. `git` has a scratch repository.
-pub(crate) fn stage(git: &JailedGit, dir: &Path, index: &[IndexEntry], budget: Budget) -> anyhow::Result<Staged> {
+pub(crate) fn stage(git: &JailedGit, dir: &Path, index: &[IndexEntry], budget: Budget) -> Result<Staged, RepoError> {
     load_index(git, index)?;
     let sizes = list_sizes(git, dir)?;
     let mut selector = Selector { budget, sizes, tracked_dirs: tracked_dirs(index), rejected: Vec::new() };
@@ -107,7 +108,7 @@ fn submodules(dir: &Path, index: &[IndexEntry]) -> Vec<PathBuf> {
     paths.filter(|path| has_files(&dir.join(path))).collect()
 }
 
-fn load_index(git: &JailedGit, index: &[IndexEntry]) -> anyhow::Result<()> {
+fn load_index(git: &JailedGit, index: &[IndexEntry]) -> Result<(), RepoError> {
     git.write_index(index)?;
 
     let mut skipped: Vec<&Path> = index.iter().filter(|entry| entry.is_skipped).map(|entry| &*entry.path).collect();
@@ -121,7 +122,7 @@ fn load_index(git: &JailedGit, index: &[IndexEntry]) -> anyhow::Result<()> {
     git.run(&["update-index", "-q", "--unmerged", "--ignore-submodules", "--refresh"]).map(drop)
 }
 
-fn list_sizes(git: &JailedGit, dir: &Path) -> anyhow::Result<HashMap<PathBuf, u64>> {
+fn list_sizes(git: &JailedGit, dir: &Path) -> Result<HashMap<PathBuf, u64>, RepoError> {
     let min_size = format!("+{BLOCK_BYTES}c");
     let output =
         git.search(dir, &["-name", ".git", "-prune", "-o", "-type", "f", "-size", &min_size, "-printf", r"%P\0%s\0"])?;
@@ -133,7 +134,7 @@ fn list_sizes(git: &JailedGit, dir: &Path) -> anyhow::Result<HashMap<PathBuf, u6
     Ok(sizes)
 }
 
-fn update_tracked<'a>(git: &JailedGit, excluded: impl Iterator<Item = &'a PathBuf>) -> anyhow::Result<()> {
+fn update_tracked<'a>(git: &JailedGit, excluded: impl Iterator<Item = &'a PathBuf>) -> Result<(), RepoError> {
     let mut pathspecs = Vec::new();
     for path in excluded {
         let mut pathspec = OsString::from(":(exclude,literal)");
@@ -146,7 +147,7 @@ fn update_tracked<'a>(git: &JailedGit, excluded: impl Iterator<Item = &'a PathBu
 }
 
 /// Adds sorted paths to the index, and returns those that Git has skipped without failing.
-fn add_untracked(git: &JailedGit, paths: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
+fn add_untracked(git: &JailedGit, paths: &[PathBuf]) -> Result<Vec<PathBuf>, RepoError> {
     if paths.is_empty() {
         return Ok(Vec::new());
     }

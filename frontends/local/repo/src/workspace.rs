@@ -10,10 +10,9 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
-use anyhow::Context;
 use nova_agent::guest::workspace_tree;
 use nova_daemon::files::parent_dir;
-use nova_local::home::{Home, write_private};
+use nova_local::home::{Home, StateError, write_private};
 use nova_local_api::Workload;
 use serde::{Deserialize, Serialize};
 
@@ -86,19 +85,19 @@ impl Workspace {
     }
 
     /// Waits for exclusive use of the record and of `scratch/`, which lasts until the file is closed.
-    pub(crate) fn lock(&self) -> anyhow::Result<File> {
+    pub(crate) fn lock(&self) -> Result<File, StateError> {
         let dir = File::open(self.dir())?;
         dir.lock()?;
         Ok(dir)
     }
 
-    pub(crate) fn load(&self) -> anyhow::Result<Record> {
+    pub(crate) fn load(&self) -> Result<Record, StateError> {
         let path = self.dir().join("record.json");
-        let context = || format!("failed to read {}", path.display());
-        serde_json::from_slice(&fs::read(&path).with_context(context)?).with_context(context)
+        let record = fs::read(&path).and_then(|text| Ok(serde_json::from_slice(&text)?));
+        record.map_err(StateError::file("read", &path))
     }
 
-    pub(crate) fn save(&self, record: &Record) -> anyhow::Result<()> {
+    pub(crate) fn save(&self, record: &Record) -> Result<(), StateError> {
         write_private(&self.dir().join("record.json"), &serde_json::to_vec_pretty(record)?).map(drop)
     }
 }

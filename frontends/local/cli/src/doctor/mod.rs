@@ -176,7 +176,7 @@ fn check_local_node(home: &Path, timeout: Duration) -> Vec<Check> {
         && let Ok(elapsed) = started.elapsed()
         && let Some(remaining) = STARTUP_TIMEOUT.checked_sub(elapsed)
     {
-        let _timed_out = admin::poll(remaining, || Ok(health::is_settled(&local, timeout).then_some(())));
+        let _timed_out = admin::wait_for(remaining, || health::is_settled(&local, timeout).then_some(()));
     }
 
     health::check(local, timeout)

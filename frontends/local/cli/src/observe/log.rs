@@ -57,7 +57,7 @@ pub(super) fn flush(instance: &Instance, has_finished: impl Fn(&str) -> bool) ->
     admin::poll(CLOSE_TIMEOUT, || {
         let open: Vec<ConnectionView> = instance.query(&Request::Connections).unwrap_or_default();
         let are_closed = open.iter().all(|connection| !has_finished(&connection.workload));
-        Ok(are_closed.then_some(()))
+        anyhow::Ok(are_closed.then_some(()))
     })?;
 
     instance.query::<bool>(&Request::FlushAudit);

@@ -196,7 +196,7 @@ impl RevokeArgs {
 fn parse_pattern(text: &str) -> anyhow::Result<Grant> {
     match grant::parse_destination(text) {
         Ok(to) => Ok(Grant::new(Scheme::Tcp, to, None)),
-        Err(_) => grant::parse(text),
+        Err(_) => Ok(grant::parse(text)?),
     }
 }
 

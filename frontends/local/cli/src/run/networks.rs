@@ -67,7 +67,7 @@ impl NetworkArgs {
             }
         }
 
-        nova_local::rules::check(workload)
+        Ok(nova_local::rules::check(workload)?)
     }
 }
 

@@ -3,18 +3,18 @@
 mod spawn;
 
 use std::fs::{self, File};
-use std::io::{BufRead, BufReader, ErrorKind, Write};
+use std::io::{self, BufRead, BufReader, ErrorKind, Write};
 use std::os::unix::net::UnixStream;
 use std::process::Child;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, anyhow, bail, ensure};
 use nova_agent::host::start_time;
 use nova_local_api::{Call, Error, ErrorCode, Event, Greeting, MAX_REQUEST_LEN, Request, Shutdown};
 use nova_proto::admin::Response;
 use serde::de::DeserializeOwned;
 use zeroize::Zeroizing;
 
+use self::spawn::SpawnError;
 use crate::admin::{self, poll};
 use crate::home::Home;
 use crate::pid_file;
@@ -53,6 +53,34 @@ pub enum StartPolicy {
     UnlessStopped,
 }
 
+/// A failure to exchange messages with the daemon.
+#[derive(Debug, thiserror::Error)]
+enum TransportError {
+    #[error("timed out waiting for the node (PID {pid}) to exit: run `nova doctor`")]
+    ExitTimeout { pid: u32 },
+    #[error("failed to start the node:\n{log}")]
+    StartFailed { log: String },
+    #[error("the node is not responding: run `nova doctor`")]
+    NotResponding,
+    #[error(
+        "the node has no socket, and may belong to another version of nova: stop it with that version's `nova node \
+         stop`, or with `kill {pid}`"
+    )]
+    NoSocket { pid: u32 },
+    #[error("timed out waiting for the node to start:\n{log}")]
+    StartTimeout { log: String },
+    #[error("the node sent an invalid message; run `nova node stop` to replace it: {cause}")]
+    InvalidMessage { cause: serde_json::Error },
+    #[error("the workload's settings are too large: pass data in a file instead")]
+    RequestTooLarge,
+    #[error(transparent)]
+    Encode(#[from] serde_json::Error),
+    #[error(transparent)]
+    Spawn(#[from] SpawnError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
 impl Client {
     /// Creates a client. `on_delay` is called when the node is slow to do something that is normally quick.
     pub fn new(home: &Home, on_delay: fn()) -> Self {
@@ -62,7 +90,7 @@ impl Client {
     /// Starts the node unless it is running, and checks its version.
     pub fn ensure_running(&self) -> Result<(), Error> {
         for _ in 0..MAX_ATTEMPTS {
-            if let Some(reply) = self.connect().map_err(unavailable)? {
+            if let Some(reply) = self.connect()? {
                 return check_version(&reply.output);
             }
         }
@@ -91,7 +119,7 @@ impl Client {
     /// Makes a call, and repeats it if the daemon exits first. Returns `None` if `policy` leaves the node stopped.
     pub fn open<C: Call>(&self, call: C, policy: StartPolicy) -> Result<Option<Reply<C::Output>>, Error> {
         let request = call.into();
-        let line = encode(&request).map_err(|error| Error::new(ErrorCode::InvalidArgument, error))?;
+        let line = encode(&request)?;
 
         let mut attempts = 0;
         while attempts < MAX_ATTEMPTS {
@@ -112,25 +140,26 @@ impl Client {
     }
 
     /// Stops all workloads and the node, whatever its version, and waits until it has exited.
-    pub fn shut_down(&self) -> anyhow::Result<()> {
+    pub fn shut_down(&self) -> Result<(), Error> {
         // Guests and supervisors outlive a killed daemon, and only a new one can find them.
         let processes = fs::read_dir(self.home.join("run/state/processes"));
         let has_processes = processes.is_ok_and(|mut entries| entries.next().is_some());
         if !has_processes && pid_file::read(self.home.dir()).is_none() {
-            return pid_file::remove_stale(&self.home);
+            return Ok(pid_file::remove_stale(&self.home)?);
         }
 
         let reply = self.call_and_hold(Shutdown {})?;
-        let daemon = rustix::net::sockopt::socket_peercred(reply.connection.0.get_ref())?;
+        let daemon = rustix::net::sockopt::socket_peercred(reply.connection.0.get_ref())
+            .map_err(|errno| TransportError::Io(errno.into()))?;
         let pid = daemon.pid.as_raw_pid().cast_unsigned();
 
-        let exited = poll(DAEMON_TIMEOUT, || Ok(start_time(pid).is_none().then_some(())))?;
-        exited.with_context(|| format!("timed out waiting for the node (PID {pid}) to exit: run `nova doctor`"))
+        let exited = admin::wait_for(DAEMON_TIMEOUT, || start_time(pid).is_none().then_some(()));
+        Ok(exited.ok_or(TransportError::ExitTimeout { pid })?)
     }
 
     /// Returns `None` if the connection is lost.
     fn attempt<T: DeserializeOwned>(&self, request: &Request, line: &[u8]) -> Result<Option<Reply<T>>, Error> {
-        let Some(Reply { output: greeting, mut connection }) = self.connect().map_err(unavailable)? else {
+        let Some(Reply { output: greeting, mut connection }) = self.connect()? else {
             return Ok(None);
         };
         if !matches!(request, Request::Shutdown(_)) {
@@ -144,7 +173,7 @@ impl Client {
             (self.on_delay)();
         }
 
-        let response: Option<Response<T, Error>> = connection.read().map_err(unavailable)?;
+        let response: Option<Response<T, Error>> = connection.read()?;
         match (response, request) {
             (Some(response), _) => Ok(Some(Reply { output: Result::from(response)?, connection })),
             (None, Request::Signal(_)) => Err(unavailable("the node has exited, and may not have sent the signal")),
@@ -153,7 +182,7 @@ impl Client {
     }
 
     /// Connects and reads the greeting. Returns `None` if a daemon that this call did not start exits first.
-    fn connect(&self) -> anyhow::Result<Option<Reply<Greeting>>> {
+    fn connect(&self) -> Result<Option<Reply<Greeting>>, TransportError> {
         let log_start = fs::metadata(self.home.join("node/node.log")).map_or(0, |metadata| metadata.len());
         let mut child = None;
         let stream = match UnixStream::connect(self.home.api_socket()) {
@@ -173,23 +202,25 @@ impl Client {
         if let Some(mut child) = child
             && child.wait()?.code().is_some_and(|code| code != 0)
         {
-            bail!("failed to start the node:\n{}", self.log_tail(log_start));
+            return Err(TransportError::StartFailed { log: self.log_tail(log_start) });
         }
         Ok(None)
     }
 
-    fn wait_for_greeting(&self, connection: &mut Connection) -> anyhow::Result<()> {
+    fn wait_for_greeting(&self, connection: &mut Connection) -> Result<(), TransportError> {
         if connection.is_readable_within(QUIET_PERIOD) {
             return Ok(());
         }
 
         (self.on_delay)();
-        ensure!(connection.is_readable_within(DAEMON_TIMEOUT), "the node is not responding: run `nova doctor`");
+        if !connection.is_readable_within(DAEMON_TIMEOUT) {
+            return Err(TransportError::NotResponding);
+        }
         Ok(())
     }
 
     /// Starts the daemon, unless another client does, and connects to it. Returns `None` if it exits.
-    fn start_daemon(&self, child: &mut Option<Child>) -> anyhow::Result<Option<UnixStream>> {
+    fn start_daemon(&self, child: &mut Option<Child>) -> Result<Option<UnixStream>, TransportError> {
         // Unlike a lock file, the directory needs no free space.
         let lock = File::open(self.home.join("node"))?;
         lock.lock()?;
@@ -205,16 +236,13 @@ impl Client {
 
             match pid_file::read(self.home.dir()) {
                 None => *child = Some(spawn::spawn(&self.home)?),
-                Some(pid) => ensure!(
-                    start.elapsed() < QUIET_PERIOD,
-                    "the node has no socket, and may belong to another version of nova: stop it with that version's \
-                     `nova node stop`, or with `kill {pid}`"
-                ),
+                Some(pid) if start.elapsed() >= QUIET_PERIOD => return Err(TransportError::NoSocket { pid }),
+                Some(_) => {}
             }
             Ok(None)
         })?;
 
-        outcome.ok_or_else(|| anyhow!("timed out waiting for the node to start:\n{}", self.log_tail(0)))
+        outcome.ok_or_else(|| TransportError::StartTimeout { log: self.log_tail(0) })
     }
 
     fn crash_loop(&self) -> Error {
@@ -229,8 +257,8 @@ impl Client {
 
 impl Connection {
     /// Waits for the next event of a `Watch`. Returns `None` once the node has ended the stream.
-    pub fn next_event(&mut self) -> anyhow::Result<Option<Event>> {
-        self.read()
+    pub fn next_event(&mut self) -> Result<Option<Event>, Error> {
+        Ok(self.read()?)
     }
 
     /// Returns whether a message or the end of the stream arrives within `timeout`.
@@ -250,21 +278,23 @@ impl Connection {
         }
     }
 
-    fn read<T: DeserializeOwned>(&mut self) -> anyhow::Result<Option<T>> {
+    fn read<T: DeserializeOwned>(&mut self) -> Result<Option<T>, TransportError> {
         let mut line = Vec::new();
         if self.0.read_until(b'\n', &mut line).is_err() || !line.ends_with(b"\n") {
             return Ok(None);
         }
 
-        serde_json::from_slice(&line).context("the node sent an invalid message; run `nova node stop` to replace it")
+        serde_json::from_slice(&line).map_err(|cause| TransportError::InvalidMessage { cause })
     }
 }
 
-fn encode(request: &Request) -> anyhow::Result<Zeroizing<Vec<u8>>> {
+fn encode(request: &Request) -> Result<Zeroizing<Vec<u8>>, TransportError> {
     let mut line = Zeroizing::new(serde_json::to_vec(request)?);
     line.push(b'\n');
 
-    ensure!(line.len() as u64 <= MAX_REQUEST_LEN, "the workload's settings are too large: pass data in a file instead");
+    if line.len() as u64 > MAX_REQUEST_LEN {
+        return Err(TransportError::RequestTooLarge);
+    }
     Ok(line)
 }
 
@@ -290,4 +320,13 @@ fn waits_for_workload(request: &Request) -> bool {
 
 fn unavailable(cause: impl std::fmt::Display) -> Error {
     Error::new(ErrorCode::Unavailable, cause)
+}
+
+impl From<TransportError> for Error {
+    fn from(error: TransportError) -> Self {
+        match error {
+            TransportError::RequestTooLarge | TransportError::Encode(_) => Self::new(ErrorCode::InvalidArgument, error),
+            _ => unavailable(error),
+        }
+    }
 }

@@ -1,17 +1,16 @@
 //! Starts the daemon in the background.
 
 use std::fs::File;
-use std::io::Write;
+use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use anyhow::Context;
-
+use crate::disk;
 use crate::home::{self, Home};
-use crate::host::unit::{self, Manager};
-use crate::network::NetworkSettings;
-use crate::{disk, host};
+use crate::host::unit::{self, Manager, UnitError};
+use crate::host::{self, HostError};
+use crate::network::{NetworkError, NetworkSettings};
 
 /// The only variables that the daemons inherit. The rest of the environment may hold secrets.
 const INHERITED_VARIABLES: [&str; 6] =
@@ -19,8 +18,21 @@ const INHERITED_VARIABLES: [&str; 6] =
 /// Runs its arguments once standard input closes, so that the daemon starts nothing outside its unit.
 const DELAY_SCRIPT: &str = r#"read -r _; exec "$@" < /dev/null"#;
 
+/// A failure to create the daemon's process.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SpawnError {
+    #[error("failed to start the node: {cause}")]
+    Execute { cause: io::Error },
+    #[error(transparent)]
+    Network(#[from] NetworkError),
+    #[error(transparent)]
+    Host(#[from] HostError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
 /// Starts `nova node run`, with `node/node.log` as its output. Where systemd runs, it gets its own [unit](mod@unit).
-pub(super) fn spawn(home: &Home) -> anyhow::Result<Child> {
+pub(super) fn spawn(home: &Home) -> Result<Child, SpawnError> {
     disk::adjust_reserves(home);
     NetworkSettings::capture(home)?;
     let mut log = File::options().create(true).append(true).open(home.join("node/node.log"))?;
@@ -30,36 +42,36 @@ pub(super) fn spawn(home: &Home) -> anyhow::Result<Child> {
 
     let mut command = background_command(home, Path::new("/bin/sh"), &log)?;
     command.args(["-c", DELAY_SCRIPT, "sh"]).arg(daemon.get_program()).args(daemon.get_args());
-    let mut child = command.stdin(Stdio::piped()).spawn().context("failed to start the node")?;
+    let mut child = command.stdin(Stdio::piped()).spawn().map_err(|cause| SpawnError::Execute { cause })?;
 
     // A node without a unit refuses limits for containers, and `nova doctor` reports it.
     if let Err(error) = move_to_unit(home, child.id(), &log) {
-        let _ = writeln!(log, "nova: warning: failed to set up the node's systemd unit: {error:#}");
+        let _ = writeln!(log, "nova: warning: failed to set up the node's systemd unit: {error}");
     }
 
     drop(child.stdin.take());
     Ok(child)
 }
 
-fn move_to_unit(home: &Home, pid: u32, log: &File) -> anyhow::Result<()> {
+fn move_to_unit(home: &Home, pid: u32, log: &File) -> Result<(), UnitError> {
     let Some(manager) = Manager::find() else { return Ok(()) };
     let cgroup = manager.adopt(home.dir(), pid)?;
 
     if !manager.outlives_logout() && unit::is_in_login_session() {
         let mut holder = background_command(home, &std::env::current_exe()?, log)?;
         holder.arg0("nova").args(["node", "hold-session"]).arg(&cgroup);
-        holder.spawn().context("failed to keep the login session open")?;
+        holder.spawn().map_err(|cause| UnitError::HoldSession { cause })?;
     }
 
-    unit::divide(&cgroup, pid).with_context(|| format!("failed to create cgroups in {}", cgroup.display()))
+    unit::divide(&cgroup, pid).map_err(|cause| UnitError::Divide { cgroup, cause })
 }
 
-fn background_command(home: &Home, program: &Path, log: &File) -> anyhow::Result<Command> {
+fn background_command(home: &Home, program: &Path, log: &File) -> Result<Command, HostError> {
     let inherited = INHERITED_VARIABLES.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
 
     let mut command = Command::new(program);
     command.current_dir("/").env_clear().envs(inherited);
-    command.env(home::VARIABLE, home.dir()).env("PATH", std::env::join_paths(host::search_path())?);
+    command.env(home::VARIABLE, home.dir()).env("PATH", host::joined_search_path()?);
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log.try_clone()?);
     Ok(command)
 }

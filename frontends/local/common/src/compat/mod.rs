@@ -10,7 +10,6 @@ mod reasons;
 mod tests;
 mod values;
 
-use anyhow::{Context, ensure};
 use nova_images::store::Image;
 use nova_local_api::{Notes, Workload};
 use nova_model::MAX_PORTS;
@@ -22,20 +21,33 @@ pub use self::reasons::{Ignored, Refusal, SettingError};
 pub use self::values::*;
 use crate::volume;
 
+/// A setting of a workload is refused.
+#[derive(Debug, thiserror::Error)]
+pub enum CheckError {
+    #[error("cannot mount {target:?}: {cause}")]
+    Mount { target: String, cause: Refusal },
+    #[error("{ports} ports are published or exposed: use at most {MAX_PORTS}")]
+    TooManyPorts { ports: usize },
+    #[error("cannot set {name:?}: {}", Refusal::Sysctl)]
+    Sysctl { name: String },
+}
+
 /// Checks the settings that a caller may have built without the parsers.
 ///
 /// # Errors
 /// Fails with the setting, and with a [`Refusal`] as the cause unless there are too many ports.
-pub fn check(workload: &Workload) -> anyhow::Result<()> {
+pub fn check(workload: &Workload) -> Result<(), CheckError> {
     for mount in &workload.guest.mounts {
-        check_mount(mount).with_context(|| format!("cannot mount {:?}", mount.target))?;
+        check_mount(mount).map_err(|cause| CheckError::Mount { target: mount.target.clone(), cause })?;
     }
     for name in workload.guest.options.sysctls.keys() {
-        SysctlKind::from_name(name).ok_or(Refusal::Sysctl).with_context(|| format!("cannot set {name:?}"))?;
+        SysctlKind::from_name(name).ok_or_else(|| CheckError::Sysctl { name: name.clone() })?;
     }
 
     let ports = workload.exposed.len() + workload.published.len();
-    ensure!(ports <= MAX_PORTS, "{ports} ports are published or exposed: use at most {MAX_PORTS}");
+    if ports > MAX_PORTS {
+        return Err(CheckError::TooManyPorts { ports });
+    }
     Ok(())
 }
 

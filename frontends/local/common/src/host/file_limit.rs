@@ -2,7 +2,6 @@
 
 use std::fs;
 
-use anyhow::ensure;
 use nova_local_api::Workload;
 use rustix::process::{Resource, getrlimit};
 
@@ -11,6 +10,20 @@ const REMEDY: &str = "raise `ulimit -Hn` and run `nova node stop`";
 /// A hard `RLIMIT_NOFILE`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileLimit(u64);
+
+/// A workload asks for more connections than the node has descriptors for.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{workload} cannot have {requested} connections, because the node may open only {files} files: lower {setting} to \
+     {budget}, or {REMEDY}"
+)]
+pub struct FileLimitError {
+    workload: String,
+    requested: u64,
+    files: u64,
+    setting: &'static str,
+    budget: u64,
+}
 
 impl FileLimit {
     /// Returns the limit of this process, which a node that it starts inherits.
@@ -35,18 +48,14 @@ impl FileLimit {
     ///
     /// # Errors
     /// Fails with the highest connection limit that would fit.
-    pub fn check(self, workload: &Workload) -> anyhow::Result<()> {
+    pub fn check(self, workload: &Workload) -> Result<(), FileLimitError> {
         let Some(requested) = workload.max_connections else { return Ok(()) };
         let budget = self.connection_budget();
         let setting = if workload.project.is_some() { "x-nova.max_connections" } else { "--max-connections" };
 
-        ensure!(
-            requested <= budget,
-            "{} cannot have {requested} connections, because the node may open only {} files: lower {setting} to \
-             {budget}, or {REMEDY}",
-            workload.name,
-            self.0
-        );
+        if requested > budget {
+            return Err(FileLimitError { workload: workload.name.clone(), requested, files: self.0, setting, budget });
+        }
         Ok(())
     }
 

@@ -13,13 +13,12 @@ pub mod file_system;
 pub mod ports;
 pub mod unit;
 
-use std::env;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::{env, io};
 
-use anyhow::{Context, bail, ensure};
 use nix::unistd::geteuid;
 use nova_agent::host::{find_in, newest_kernel};
 use nova_launcher::unshare_user;
@@ -48,22 +47,55 @@ pub struct MicrovmTools {
     pub kernel: Kernel,
 }
 
+/// The host lacks a program or a feature that nova needs.
+#[derive(Debug, thiserror::Error)]
+pub enum HostError {
+    #[error("failed to locate the nova executable: {cause}")]
+    NoExecutable { cause: io::Error },
+    #[error("nova's directory has a `:` in its path: move it: {cause}")]
+    InvalidSearchPath { cause: env::JoinPathsError },
+    #[error("{program} is not installed: run `nova doctor` for instructions")]
+    MissingProgram { program: String },
+    #[error("no guest kernel is installed: run `nova doctor` for instructions")]
+    NoKernel,
+    #[error(
+        "{image} is not a kernel with modules: set {KERNEL_VARIABLE} to DIR/boot/vmlinuz-VERSION, where \
+         DIR/lib/modules/VERSION exists"
+    )]
+    InvalidKernel { image: PathBuf },
+    #[error("{cause}. To fix it: {remedy}")]
+    Restricted { cause: &'static str, remedy: String },
+    #[error("failed to create a user namespace: run `nova doctor` for instructions")]
+    NoUserNamespace,
+    #[error("{stderr}")]
+    Unshare { stderr: String },
+    #[error("failed to re-execute nova: {0}")]
+    Reexecute(io::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
 impl MicrovmTools {
-    pub fn find() -> anyhow::Result<Self> {
+    pub fn find() -> Result<Self, HostError> {
         Ok(Self { qemu: require(QEMU)?, vhost_device_vsock: require("vhost-device-vsock")?, kernel: kernel()? })
     }
 }
 
 /// Returns the directory of the running executable.
-pub fn install_dir() -> anyhow::Result<PathBuf> {
-    let exe = env::current_exe().context("failed to locate the nova executable")?;
+pub fn install_dir() -> Result<PathBuf, HostError> {
+    let exe = env::current_exe().map_err(|cause| HostError::NoExecutable { cause })?;
     Ok(exe.parent().unwrap_or(Path::new("/")).to_owned())
 }
 
 /// Returns the directories in which programs are searched. The caller's `PATH` is ignored, because it often has
 /// entries that a guest can write through a share, such as `.venv/bin`.
-pub(crate) fn search_path() -> Vec<PathBuf> {
+fn search_path() -> Vec<PathBuf> {
     own_dirs().into_iter().chain(SYSTEM_DIRS.map(PathBuf::from)).collect()
+}
+
+/// Returns the [`search_path`] as a value of `PATH`.
+pub(crate) fn joined_search_path() -> Result<OsString, HostError> {
+    env::join_paths(search_path()).map_err(|cause| HostError::InvalidSearchPath { cause })
 }
 
 fn own_dirs() -> Vec<PathBuf> {
@@ -72,19 +104,19 @@ fn own_dirs() -> Vec<PathBuf> {
 }
 
 /// Re-executes this program unless `PATH` is the `search_path`, which then also binds libraries and child processes.
-pub fn restrict_path() -> anyhow::Result<()> {
-    let path = env::join_paths(search_path()).context("nova's directory has a `:` in its path: move it")?;
+pub fn restrict_path() -> Result<(), HostError> {
+    let path = joined_search_path()?;
     if env::var_os("PATH").as_ref() == Some(&path) {
         return Ok(());
     }
 
     let exe = env::current_exe()?;
     let error = Command::new(exe).arg0("nova").args(env::args_os().skip(1)).env("PATH", path).exec();
-    Err(error).context("failed to re-execute nova")
+    Err(HostError::Reexecute(error))
 }
 
 /// Returns the programs and the guest kernel that no guest may change, including the link `PREFIX/bin/nova`.
-pub fn protected_paths() -> anyhow::Result<Vec<PathBuf>> {
+pub fn protected_paths() -> Result<Vec<PathBuf>, HostError> {
     let exe = env::current_exe()?;
     let mut paths = own_dirs();
 
@@ -106,26 +138,22 @@ pub fn find(program: &str) -> Option<PathBuf> {
     find_in(search_path(), program)
 }
 
-pub fn require(program: &str) -> anyhow::Result<PathBuf> {
-    find(program).with_context(|| format!("{program} is not installed: run `nova doctor` for instructions"))
+pub fn require(program: &str) -> Result<PathBuf, HostError> {
+    find(program).ok_or_else(|| HostError::MissingProgram { program: program.to_owned() })
 }
 
 /// Returns the kernel named by `NOVA_KERNEL`, the installed one, or the newest cloud kernel in `/boot`.
-pub fn kernel() -> anyhow::Result<Kernel> {
+pub fn kernel() -> Result<Kernel, HostError> {
     let image = match env::var_os(KERNEL_VARIABLE).filter(|path| !path.is_empty()) {
         Some(path) => std::path::absolute(path)?,
         None => newest_kernel(&install_dir()?.join("kernel/boot"))
             .or_else(|| newest_kernel(Path::new("/boot")))
-            .context("no guest kernel is installed: run `nova doctor` for instructions")?,
+            .ok_or(HostError::NoKernel)?,
     };
 
     match modules_dir(&image) {
         Some(modules) if modules.is_dir() && image.is_file() => Ok(Kernel { image, modules }),
-        _ => bail!(
-            "{} is not a kernel with modules: set {KERNEL_VARIABLE} to DIR/boot/vmlinuz-VERSION, where \
-             DIR/lib/modules/VERSION exists",
-            image.display()
-        ),
+        _ => Err(HostError::InvalidKernel { image }),
     }
 }
 
@@ -138,7 +166,7 @@ fn modules_dir(image: &Path) -> Option<PathBuf> {
 
 /// Returns a command that runs `program` as root: the real one, or that of a new user namespace. The namespace
 /// includes the user's subordinate IDs if there are any.
-pub fn as_root(program: impl AsRef<OsStr>) -> anyhow::Result<Command> {
+pub fn as_root(program: impl AsRef<OsStr>) -> Result<Command, HostError> {
     if geteuid().is_root() {
         return Ok(Command::new(program));
     }
@@ -151,14 +179,14 @@ pub fn as_root(program: impl AsRef<OsStr>) -> anyhow::Result<Command> {
 }
 
 /// Fails with a remedy unless this user is root or can create a user namespace.
-pub fn require_user_namespaces() -> anyhow::Result<()> {
+pub fn require_user_namespaces() -> Result<(), HostError> {
     if geteuid().is_root() || succeeds(unshare(false)?.arg("true")) {
         return Ok(());
     }
 
     match Restriction::find(&install_dir()?) {
-        Some(Restriction { cause, remedy }) => bail!("{cause}. To fix it: {remedy}"),
-        None => bail!("failed to create a user namespace: run `nova doctor` for instructions"),
+        Some(Restriction { cause, remedy }) => Err(HostError::Restricted { cause, remedy }),
+        None => Err(HostError::NoUserNamespace),
     }
 }
 
@@ -168,9 +196,11 @@ pub fn has_subordinate_ids() -> bool {
 }
 
 /// Creates a user namespace with this user's subordinate IDs, or fails with the message of unshare(1).
-pub fn check_subordinate_ids() -> anyhow::Result<()> {
+pub fn check_subordinate_ids() -> Result<(), HostError> {
     let output = unshare(true)?.arg("true").stdin(Stdio::null()).output()?;
-    ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr).trim());
+    if !output.status.success() {
+        return Err(HostError::Unshare { stderr: String::from_utf8_lossy(&output.stderr).trim().to_owned() });
+    }
     Ok(())
 }
 
@@ -181,7 +211,7 @@ pub fn maps_only_root() -> bool {
     matches!(fields[..], [_, _, "1"])
 }
 
-fn unshare(with_subordinate_ids: bool) -> anyhow::Result<Command> {
+fn unshare(with_subordinate_ids: bool) -> Result<Command, HostError> {
     let mut command = unshare_user(&install_dir()?);
     if with_subordinate_ids {
         command.arg("--map-auto");

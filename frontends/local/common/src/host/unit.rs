@@ -17,7 +17,6 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
-use anyhow::{Context, ensure};
 use nix::sys::socket::{getsockopt, sockopt};
 use nix::unistd::{User, geteuid};
 use nova_linux::cgroup;
@@ -25,7 +24,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::retry_on_intr;
 use sha2::{Digest, Sha256};
 
-use crate::host;
+use crate::host::{self, HostError};
 
 /// Mount points of the cgroup v2 hierarchy. In systemd's hybrid layout, the second one has no controllers.
 const HIERARCHIES: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
@@ -43,6 +42,25 @@ pub struct Manager {
     /// The socket of its D-Bus bus.
     bus: PathBuf,
     outlives_logout: bool,
+}
+
+/// A failure to move the daemon into its unit.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum UnitError {
+    #[error("systemd did not start {unit}: see its journal")]
+    NotStarted { unit: String },
+    #[error("failed to run busctl: {cause}")]
+    Busctl { cause: io::Error },
+    #[error("busctl: {stderr}")]
+    Refused { stderr: String },
+    #[error("failed to keep the login session open: {cause}")]
+    HoldSession { cause: io::Error },
+    #[error("failed to create cgroups in {cgroup}: {cause}")]
+    Divide { cgroup: PathBuf, cause: io::Error },
+    #[error(transparent)]
+    Host(#[from] HostError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
 }
 
 impl Manager {
@@ -71,7 +89,7 @@ impl Manager {
     }
 
     /// Moves the process `pid` to the unit of the state directory `home`, and returns the unit's cgroup.
-    pub(crate) fn adopt(&self, home: &Path, pid: u32) -> anyhow::Result<PathBuf> {
+    pub(crate) fn adopt(&self, home: &Path, pid: u32) -> Result<PathBuf, UnitError> {
         // The unit exists after a crash of the daemon, and may end between these calls.
         if self.start_unit(home, pid).is_err() && self.join_unit(home, pid).is_err() {
             self.start_unit(home, pid)?;
@@ -83,12 +101,15 @@ impl Manager {
                 return Ok(cgroup);
             }
 
-            ensure!(Instant::now() < deadline, "systemd did not start {}: see its journal", name(home));
+            if Instant::now() >= deadline {
+                return Err(UnitError::NotStarted { unit: name(home) });
+            }
+
             thread::sleep(POLL_INTERVAL);
         }
     }
 
-    fn start_unit(&self, home: &Path, pid: u32) -> anyhow::Result<()> {
+    fn start_unit(&self, home: &Path, pid: u32) -> Result<(), UnitError> {
         let description = format!("nova node in {}", home.display());
         let pid = pid.to_string();
         let unlimited = u64::MAX.to_string();
@@ -109,14 +130,14 @@ impl Manager {
         run(call.arg("0"))
     }
 
-    fn join_unit(&self, home: &Path, pid: u32) -> anyhow::Result<()> {
+    fn join_unit(&self, home: &Path, pid: u32) -> Result<(), UnitError> {
         let mut call = self.method("AttachProcessesToUnit", "ssau")?;
         call.arg(name(home)).arg(format!("/{NODE}")).arg("1").arg(pid.to_string());
         run(&mut call)
     }
 
     /// Returns a call of a method in org.freedesktop.systemd1(5), without its arguments.
-    fn method(&self, name: &str, signature: &str) -> anyhow::Result<Command> {
+    fn method(&self, name: &str, signature: &str) -> Result<Command, UnitError> {
         let mut command = Command::new(host::require("busctl")?);
         command.env_clear().stdin(Stdio::null()).arg(format!("--address=unix:path={}", self.bus.display()));
         command.args(["--allow-interactive-authorization=no", "--auto-start=no", "call"]);
@@ -196,8 +217,10 @@ fn cgroup_of(pid: u32) -> Option<PathBuf> {
     Some(hierarchy()?.join(path))
 }
 
-fn run(busctl: &mut Command) -> anyhow::Result<()> {
-    let output = busctl.output().context("failed to run busctl")?;
-    ensure!(output.status.success(), "busctl: {}", String::from_utf8_lossy(&output.stderr).trim());
+fn run(busctl: &mut Command) -> Result<(), UnitError> {
+    let output = busctl.output().map_err(|cause| UnitError::Busctl { cause })?;
+    if !output.status.success() {
+        return Err(UnitError::Refused { stderr: String::from_utf8_lossy(&output.stderr).trim().to_owned() });
+    }
     Ok(())
 }

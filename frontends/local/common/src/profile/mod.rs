@@ -1,29 +1,28 @@
 //! Syscall profiles, which belong to an image ID.
 
+mod error;
 pub mod store;
 
-use anyhow::bail;
 use nova_local_api::Workload;
 use nova_proto::ids::ImageDigest;
 
-use crate::home::{Home, StateLock};
+pub use self::error::ProfileError;
+use crate::home::{Home, StateError, StateLock};
 use crate::trash;
 
 /// The number of hexadecimal digits by which users name an image.
 pub const SHORT_ID_LEN: usize = 12;
 
 /// Sets `is_supervised` for a workload that records or whose image has an approved profile, and installs that profile.
-pub fn prepare(home: &Home, lock: &StateLock, workload: &mut Workload) -> anyhow::Result<()> {
+pub fn prepare(home: &Home, lock: &StateLock, workload: &mut Workload) -> Result<(), ProfileError> {
     if !workload.guest.record_syscalls {
         let image = image_of(workload)?;
         let Some(profile) = store::active(home, &image)? else {
             let Some(old) = store::predecessor(home, &image)? else { return Ok(()) };
-            bail!(
-                "{} has changed, and its syscall profile is for the previous image: run it with --record and approve \
-                 the recording, or run `nova profile rm {}` to go without a profile",
-                image_name(home, &image),
-                short_id(&old)
-            );
+            return Err(ProfileError::ImageChanged {
+                name: image_name(home, &image),
+                previous: short_id(&old).to_owned(),
+            });
         };
 
         store::save_names(home, lock, &image)?;
@@ -41,7 +40,7 @@ pub fn may_change(home: &Home, workload: &Workload) -> bool {
 }
 
 /// Applies a profile that was approved after the workload was created.
-pub fn enforce(home: &Home, lock: &StateLock, workload: &mut Workload) -> anyhow::Result<()> {
+pub fn enforce(home: &Home, lock: &StateLock, workload: &mut Workload) -> Result<(), ProfileError> {
     if workload.is_recording_approved {
         workload.is_recording_approved = false;
         workload.guest.record_syscalls = false;
@@ -52,12 +51,12 @@ pub fn enforce(home: &Home, lock: &StateLock, workload: &mut Workload) -> anyhow
 }
 
 /// Removes what [`prepare`] installed.
-pub fn release(home: &Home, _lock: &StateLock, workload: &Workload) -> anyhow::Result<()> {
+pub fn release(home: &Home, _lock: &StateLock, workload: &Workload) -> Result<(), StateError> {
     trash::remove_tree(&store::installed_path(home, workload))
 }
 
 /// Returns the ID of a workload's image.
-pub fn image_of(workload: &Workload) -> anyhow::Result<ImageDigest> {
+pub fn image_of(workload: &Workload) -> Result<ImageDigest, ProfileError> {
     Ok(ImageDigest::new(workload.guest.image.clone().unwrap_or_default())?)
 }
 

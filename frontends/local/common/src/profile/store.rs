@@ -8,11 +8,10 @@
 //! | `node/syscall-inputs/profiles/<workload>.json` | A copy of it that is signed for one workload |
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
+use std::{fs, io};
 
-use anyhow::Context;
 use nova_bundle::{SigningKey, VerifyKeys};
 use nova_daemon::files::unless_missing;
 use nova_local_api::Workload;
@@ -21,7 +20,8 @@ use nova_proto::admin::syscalls::Request;
 use nova_proto::ids::{ImageDigest, WorkloadId};
 use serde_json::Value;
 
-use crate::home::{Home, StateLock, write_private};
+use super::error::ProfileError;
+use crate::home::{Home, StateError, StateLock, write_private};
 use crate::{admin, pod};
 
 /// Stands for the workload in the profile of an image.
@@ -46,11 +46,12 @@ pub struct Recording {
 
 impl Recording {
     /// Returns all recordings that are not empty, oldest first.
-    pub fn all(home: &Home) -> anyhow::Result<Vec<Self>> {
+    pub fn all(home: &Home) -> Result<Vec<Self>, ProfileError> {
         let mut recordings = Vec::new();
         for (pod_uid, path) in files(&home.join("node/recordings"), "jsonl")? {
-            let context = || format!("failed to read {}; delete it and record again", path.display());
-            if let Some(recording) = Self::read(pod_uid, &path).with_context(context)? {
+            if let Some(recording) = Self::read(pod_uid, &path)
+                .map_err(|cause| ProfileError::DamagedRecording { path: path.clone(), cause: Box::new(cause) })?
+            {
                 recordings.push(recording);
             }
         }
@@ -59,7 +60,7 @@ impl Recording {
         Ok(recordings)
     }
 
-    fn read(pod_uid: String, path: &Path) -> anyhow::Result<Option<Self>> {
+    fn read(pod_uid: String, path: &Path) -> Result<Option<Self>, ProfileError> {
         let text = fs::read(path)?;
         let modified = fs::metadata(path)?.modified()?;
 
@@ -84,7 +85,11 @@ impl Recording {
 }
 
 /// Extends `active` with `recordings`, all of which must be of `image`.
-pub fn propose(image: &ImageDigest, active: Option<&Profile>, recordings: &[&Recording]) -> anyhow::Result<Proposal> {
+pub fn propose(
+    image: &ImageDigest,
+    active: Option<&Profile>,
+    recordings: &[&Recording],
+) -> Result<Proposal, ProfileError> {
     let log: String = recordings.iter().map(|recording| recording.log.as_str()).collect();
     let workload = WorkloadId::new(ANY_WORKLOAD)?;
     let image = Some(image.clone());
@@ -92,62 +97,63 @@ pub fn propose(image: &ImageDigest, active: Option<&Profile>, recordings: &[&Rec
 }
 
 /// Returns the images that have a profile or one of `recordings`.
-pub fn images(home: &Home, recordings: &[Recording]) -> anyhow::Result<BTreeSet<ImageDigest>> {
+pub fn images(home: &Home, recordings: &[Recording]) -> Result<BTreeSet<ImageDigest>, ProfileError> {
     let approved = files(&home.join("profiles"), "json")?.into_iter();
     let approved = approved.filter_map(|(hex, _)| ImageDigest::new(format!("sha256:{hex}")).ok());
     Ok(approved.chain(recordings.iter().map(|recording| recording.image.clone())).collect())
 }
 
 /// Returns the approved profile of `image`. A damaged one is an error, so that the image never runs unsupervised.
-pub fn active(home: &Home, image: &ImageDigest) -> anyhow::Result<Option<Profile>> {
+pub fn active(home: &Home, image: &ImageDigest) -> Result<Option<Profile>, ProfileError> {
     let id = super::short_id(image);
-    read_verified(home, image)
-        .with_context(|| format!("the syscall profile of {id} is unusable; remove it with `nova profile rm {id}`"))
+    read_verified(home, image).map_err(|cause| ProfileError::Unusable { id: id.to_owned(), cause: Box::new(cause) })
 }
 
-fn read_verified(home: &Home, image: &ImageDigest) -> anyhow::Result<Option<Profile>> {
+fn read_verified(home: &Home, image: &ImageDigest) -> Result<Option<Profile>, ProfileError> {
     let Some(text) = unless_missing(fs::read(profile_path(home, image)))? else { return Ok(None) };
     let keys = fs::read_to_string(home.join("node/policy/keys.json"))?;
     let keys = VerifyKeys::from_json(&keys)?;
 
     let profile = nova_profile::verify(&text, &keys)?.profile;
-    anyhow::ensure!(profile.image == *image, "it is for another image");
+    if profile.image != *image {
+        return Err(ProfileError::OtherImage);
+    }
     Ok(Some(profile))
 }
 
-pub fn save(home: &Home, _lock: &StateLock, profile: &Profile) -> anyhow::Result<()> {
+pub fn save(home: &Home, _lock: &StateLock, profile: &Profile) -> Result<(), ProfileError> {
     write_signed(home, &profile_path(home, &profile.image), profile)
 }
 
 /// Remembers that the current names of `image` have a profile, for [`predecessor`].
-pub fn save_names(home: &Home, lock: &StateLock, image: &ImageDigest) -> anyhow::Result<()> {
+pub fn save_names(home: &Home, lock: &StateLock, image: &ImageDigest) -> Result<(), StateError> {
     let mut names: ProfiledNames = home.read_json(NAMES_FILE)?;
     names.extend(names_of(home, image)?.map(|name| (name, image.clone())));
     home.write_json(lock, NAMES_FILE, &names)
 }
 
 /// Returns an image that still has a profile, and that one of the names of `image` used to refer to.
-pub fn predecessor(home: &Home, image: &ImageDigest) -> anyhow::Result<Option<ImageDigest>> {
+pub fn predecessor(home: &Home, image: &ImageDigest) -> Result<Option<ImageDigest>, ProfileError> {
     let mut names: ProfiledNames = home.read_json(NAMES_FILE)?;
     Ok(names_of(home, image)?.filter_map(|name| names.remove(&name)).find(|old| profile_path(home, old).exists()))
 }
 
-pub(crate) fn names_of(home: &Home, image: &ImageDigest) -> anyhow::Result<impl Iterator<Item = String>> {
+pub(crate) fn names_of(home: &Home, image: &ImageDigest) -> io::Result<impl Iterator<Item = String>> {
     Ok(home.images().names()?.into_iter().filter(move |(_, named)| named.id == *image).map(|(name, _)| name))
 }
 
 /// Gives the syscall supervisor a copy of `profile` for `workload`.
-pub fn install(home: &Home, _lock: &StateLock, profile: &Profile, workload: &Workload) -> anyhow::Result<()> {
+pub fn install(home: &Home, _lock: &StateLock, profile: &Profile, workload: &Workload) -> Result<(), ProfileError> {
     let profile = Profile { workload: WorkloadId::new(workload.name.as_str())?, ..profile.clone() };
     write_signed(home, &installed_path(home, workload), &profile)
 }
 
 /// Makes the syscall supervisor read its files now. It may still be starting.
-pub fn reload(home: &Home) -> anyhow::Result<()> {
+pub fn reload(home: &Home) -> Result<(), ProfileError> {
     let socket = admin::syscall_socket(home);
     let response =
-        admin::poll(SUPERVISOR_TIMEOUT, || Ok(nova_daemon::admin::call::<bool>(&socket, &Request::Reload).ok()))?;
-    response.map(drop).context("the syscall supervisor is not responding: run `nova doctor`")
+        admin::wait_for(SUPERVISOR_TIMEOUT, || nova_daemon::admin::call::<bool>(&socket, &Request::Reload).ok());
+    response.map(drop).ok_or(ProfileError::SupervisorUnavailable)
 }
 
 pub fn profile_path(home: &Home, image: &ImageDigest) -> PathBuf {
@@ -158,7 +164,7 @@ pub(crate) fn installed_path(home: &Home, workload: &Workload) -> PathBuf {
     home.join("node/syscall-inputs/profiles").join(format!("{}.json", workload.name))
 }
 
-fn write_signed(home: &Home, path: &Path, profile: &Profile) -> anyhow::Result<()> {
+fn write_signed(home: &Home, path: &Path, profile: &Profile) -> Result<(), ProfileError> {
     let key = SigningKey::from_file(&home.join("node/key.pem"))?;
     let signed = nova_profile::sign_without_approvals(profile, &key, pod::KEY_ID)?;
     write_private(path, signed.as_bytes())?;
@@ -166,8 +172,8 @@ fn write_signed(home: &Home, path: &Path, profile: &Profile) -> anyhow::Result<(
 }
 
 /// Lists the files of `dir` that have `extension`, with their names without it.
-fn files(dir: &Path, extension: &str) -> anyhow::Result<Vec<(String, PathBuf)>> {
-    let entries = unless_missing(fs::read_dir(dir)).with_context(|| format!("failed to list {}", dir.display()))?;
+fn files(dir: &Path, extension: &str) -> Result<Vec<(String, PathBuf)>, StateError> {
+    let entries = unless_missing(fs::read_dir(dir)).map_err(StateError::file("list", dir))?;
     let Some(entries) = entries else { return Ok(Vec::new()) };
     let paths = entries.flatten().map(|entry| entry.path()).filter(|path| path.extension() == Some(extension.as_ref()));
     Ok(paths.filter_map(|path| Some((path.file_stem()?.to_str()?.to_owned(), path))).collect())

@@ -1,17 +1,15 @@
 //! Grants with `tools=` or `mcp_methods=`. Grants add up, so a wider grant for the same server would allow every tool.
 
-use anyhow::bail;
 use nova_local_api::{Destination, Grant, GrantOption, HTTP_PORT, HTTPS_PORT, Scheme, Workload};
 
+use super::error::RuleError;
+
 /// Refuses a tool grant beside a wider grant for its server or domain. `'*'` only causes a warning.
-pub(super) fn check(workload: &Workload) -> anyhow::Result<()> {
+pub(super) fn check(workload: &Workload) -> Result<(), RuleError> {
     for tool_grant in workload.grants.iter().filter(|grant| grant.is_mcp()) {
         for other in &workload.grants {
             if names_server(other, tool_grant, workload) && may_reach_path(other, tool_grant) {
-                bail!(
-                    "'{other}' would allow the MCP tools that '{tool_grant}' excludes: leave one of them out, or \
-                     remove it first with `nova revoke NAME GRANT`; other hosts and paths can be granted by name"
-                );
+                return Err(RuleError::WiderThanTools { other: other.to_string(), tool_grant: tool_grant.to_string() });
             }
         }
     }
@@ -20,7 +18,7 @@ pub(super) fn check(workload: &Workload) -> anyhow::Result<()> {
 }
 
 /// Refuses a tool grant for a workload that a network lets the caller reach, or would once that workload joins it.
-pub fn check_networks(workload: &Workload) -> anyhow::Result<()> {
+pub fn check_networks(workload: &Workload) -> Result<(), RuleError> {
     let open = workload.networks.iter().find(|(_, membership)| !membership.is_inbound_only);
     let Some((network, _)) = open else { return Ok(()) };
 
@@ -29,10 +27,11 @@ pub fn check_networks(workload: &Workload) -> anyhow::Result<()> {
     for grant in &workload.grants {
         let may_be_peer = matches!(&grant.to, Destination::Workload(to) if to.project(project) == project);
         if grant.is_mcp() && may_be_peer {
-            bail!(
-                "the network {network} allows every call to its members, so '{grant}' cannot limit MCP tools: create \
-                 {name} with this grant, or run `nova revoke --all {name}` and grant its calls by name"
-            );
+            return Err(RuleError::ToolsOnNetwork {
+                network: network.to_owned(),
+                grant: grant.to_string(),
+                name: name.to_owned(),
+            });
         }
     }
 

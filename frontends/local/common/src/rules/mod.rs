@@ -1,5 +1,6 @@
 //! The translation of grants and secrets to rules.
 
+mod error;
 mod ids;
 pub mod limits;
 pub mod mcp;
@@ -10,11 +11,11 @@ mod translate;
 
 use std::borrow::Borrow;
 
-use anyhow::{Context, bail};
 use nova_engine::Policy;
 use nova_local_api::{Destination, ExposedPort, Grant, Scope, Workload, WorkloadRef};
 use nova_policy::spec::{RuleSpec, RulesSpec};
 
+pub use self::error::RuleError;
 pub use self::ids::slug;
 use self::part::CallGraph;
 use self::translate::{RuleOrigin, rules_of};
@@ -36,9 +37,9 @@ pub fn export(workloads: &[Workload]) -> RulesSpec {
 }
 
 /// Returns the policy that the workload `name` has while it and its callers run, to explain its calls.
-pub fn preview(name: &str, all: &[Workload]) -> anyhow::Result<Policy> {
+pub fn preview(name: &str, all: &[Workload]) -> Result<Policy, RuleError> {
     let all: Vec<_> = all.iter().collect();
-    let workload = all.iter().find(|workload| workload.name == name).context("the workload has just been removed")?;
+    let workload = all.iter().find(|workload| workload.name == name).ok_or(RuleError::Removed)?;
 
     let part = CallGraph::new(&all, &all).source(workload).compile();
     Ok(Policy::dangerous_unsigned(part.data, Vec::new())?)
@@ -53,11 +54,11 @@ pub fn flag(grant: &Grant) -> String {
 }
 
 /// Checks that `workload` can have these grants too, and returns the rules that they add.
-pub fn added_rules(workload: &Workload, grants: &[Grant], all: &[Workload]) -> anyhow::Result<Vec<RuleSpec>> {
+pub fn added_rules(workload: &Workload, grants: &[Grant], all: &[Workload]) -> Result<Vec<RuleSpec>, RuleError> {
     for grant in grants {
         check_grant(grant)?;
         if let Some(cause) = inactive_cause(grant, workload, all) {
-            bail!(cause);
+            return Err(RuleError::Inactive { reason: cause });
         }
     }
 
@@ -128,7 +129,7 @@ pub fn inactive_cause(grant: &Grant, caller: &Workload, all: &[impl Borrow<Workl
 }
 
 /// Checks one grant with the rule compiler.
-pub fn check_grant(grant: &Grant) -> anyhow::Result<()> {
+pub fn check_grant(grant: &Grant) -> Result<(), RuleError> {
     let name = "app".to_owned();
     let mut grant = grant.clone();
     if let Destination::Workload(to) = &mut grant.to {
@@ -140,20 +141,20 @@ pub fn check_grant(grant: &Grant) -> anyhow::Result<()> {
 }
 
 /// Checks that all grants and secrets of a workload become valid rules, and that none voids a tool grant.
-pub fn check(workload: &Workload) -> anyhow::Result<()> {
+pub fn check(workload: &Workload) -> Result<(), RuleError> {
     peers::check(workload)?;
     mcp::check(workload)?;
 
     let grants: Vec<_> = plan::grants(workload).into_iter().map(|planned| planned.effective).collect();
     for plain in &grants {
         if let Some(secure) = grants.iter().find(|other| plan::is_conflict(plain, other)) {
-            bail!("{plain} conflicts with {secure}: a port serves either HTTP or HTTPS, so use one scheme");
+            return Err(RuleError::SchemeConflict { plain: plain.to_string(), secure: secure.to_string() });
         }
     }
 
     let spec = rules_of(workload, &Directory::new([workload]));
     match nova_policy::rules::validate("", &spec).err().and_then(|report| report.problems.into_iter().next()) {
-        Some(problem) => bail!(problem.message),
+        Some(problem) => Err(RuleError::Rejected { problems: vec![problem.message] }),
         None => Ok(()),
     }
 }

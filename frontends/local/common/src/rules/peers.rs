@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{bail, ensure};
 use nova_local_api::{Destination, Workload};
 use nova_model::MAX_PORTS;
 
+use super::error::RuleError;
 use crate::names;
 
 /// The defaults of common web frameworks, for a workload that names no port.
@@ -22,21 +22,25 @@ const MAX_PROJECT_RULES: usize = 8192;
 const ALIASES_PER_RULE: usize = 4;
 
 /// Checks the names of a workload's networks, and that it has no access that they rule out.
-pub(crate) fn check(workload: &Workload) -> anyhow::Result<()> {
+pub(crate) fn check(workload: &Workload) -> Result<(), RuleError> {
     for (network, membership) in &workload.networks {
-        ensure!(!network.is_empty(), "a network has no name");
+        if network.is_empty() {
+            return Err(RuleError::UnnamedNetwork);
+        }
+
         for alias in &membership.aliases {
-            ensure!(names::parse_alias(alias)? == *alias, "the alias {alias:?} is not in canonical form");
+            if names::parse_alias(alias)? != *alias {
+                return Err(RuleError::AliasNotCanonical { alias: alias.to_owned() });
+            }
         }
     }
 
     let name = workload.short_name();
     if workload.is_offline {
         let is_unconnected = workload.grants.is_empty() && workload.networks.is_empty();
-        ensure!(
-            is_unconnected && workload.published.is_empty(),
-            "the network of {name} is `none`, so it can have no grants, other networks or published ports"
-        );
+        if !is_unconnected || !workload.published.is_empty() {
+            return Err(RuleError::Offline { name: name.to_owned() });
+        }
     }
 
     let own = workload.project.as_deref();
@@ -44,24 +48,22 @@ pub(crate) fn check(workload: &Workload) -> anyhow::Result<()> {
     if workload.is_internal()
         && let Some(grant) = workload.grants.iter().find(|grant| !is_in_scope(&grant.to))
     {
-        bail!("all networks of {name} are internal, so it cannot call {grant}: add it to another network");
+        return Err(RuleError::LeavesInternalNetwork { name: name.to_owned(), grant: grant.to_string() });
     }
 
     Ok(())
 }
 
 /// Fails if a new or changed workload gives its project too many rules. `all` may have its previous version.
-pub fn check_rule_count(workload: &Workload, all: &[&Workload]) -> anyhow::Result<()> {
+pub fn check_rule_count(workload: &Workload, all: &[&Workload]) -> Result<(), RuleError> {
     let Some(project) = &workload.project else { return Ok(()) };
     let others = all.iter().copied().filter(|other| other.project == workload.project && other.name != workload.name);
     let members: Vec<_> = others.chain([workload]).collect();
 
     let count: usize = members.iter().map(|callee| count_rules_to(callee, &members)).sum();
-    ensure!(
-        count <= MAX_PROJECT_RULES,
-        "{project} would need {count} rules between its workloads, and can have {MAX_PROJECT_RULES}: expose fewer \
-         ports, or use smaller networks"
-    );
+    if count > MAX_PROJECT_RULES {
+        return Err(RuleError::TooManyRules { project: project.to_owned(), count, max: MAX_PROJECT_RULES });
+    }
     Ok(())
 }
 

@@ -10,20 +10,19 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use anyhow::{bail, ensure};
-use nova_bundle::SigningKey;
+use nova_bundle::{KeyError, SigningKey};
 use nova_daemon::file_watch::{Fingerprint, fingerprint};
 use nova_engine::Policy;
 use nova_engine::data::{NodeData, SCHEMA};
 use nova_engine::engine::TestVector;
-use nova_local::home::{Home, write_private};
+use nova_local::home::{Home, StateError, write_private};
 use nova_local::pod::{self, KEY_ID, NODE_ID, TRUST_DOMAIN};
 use nova_local::rules::part::{self, CallGraph, Part};
-use nova_local::rules::{self, peers};
+use nova_local::rules::{self, RuleError, peers};
 use nova_local_api::{TENANT, Workload};
 use nova_model::spec::Validator;
 use nova_policy::compile::{sample_vectors, test_vectors};
-use nova_policy::publish::{EngineKind, PublishOptions, build_bundle_with_vectors};
+use nova_policy::publish::{EngineKind, PublishError, PublishOptions, build_bundle_with_vectors};
 use nova_policy::spec::RulesSpec;
 
 use self::serials::Serials;
@@ -64,9 +63,20 @@ struct SignedFile {
     fresh: Range<SystemTime>,
 }
 
+/// A failure to sign or write a bundle.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BundleError {
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    #[error(transparent)]
+    Publish(#[from] PublishError),
+    #[error(transparent)]
+    State(#[from] StateError),
+}
+
 /// Checks that the pod and the rules of a new or changed workload, and the grants of others to it, compile and pass
 /// their self-test. `all` is in order of creation, and may lack `workload` or have its previous version.
-pub(crate) fn check(workload: &Workload, all: &[&Workload]) -> anyhow::Result<()> {
+pub(crate) fn check(workload: &Workload, all: &[&Workload]) -> Result<(), RuleError> {
     Validator::new(TRUST_DOMAIN).validate(pod::spec(workload))?;
     peers::check_rule_count(workload, all)?;
     rules::check(workload)?;
@@ -82,7 +92,9 @@ pub(crate) fn check(workload: &Workload, all: &[&Workload]) -> anyhow::Result<()
     }
 
     let Part { data, problems, .. } = CallGraph::new(&all, &all).source(workload).compile();
-    ensure!(problems.is_empty(), "{}", problems.join("\n"));
+    if !problems.is_empty() {
+        return Err(RuleError::Rejected { problems });
+    }
 
     // The many rules of a network differ only in their names.
     let vectors = if workload.networks.is_empty() { test_vectors(&data) } else { sample_vectors(&data) };
@@ -91,11 +103,11 @@ pub(crate) fn check(workload: &Workload, all: &[&Workload]) -> anyhow::Result<()
 }
 
 /// Checks the CAs of all forwards against each other. If two had one key, a supervisor would trust none.
-fn check_forwards(all: &[&Workload]) -> anyhow::Result<()> {
+fn check_forwards(all: &[&Workload]) -> Result<(), RuleError> {
     let external_cas = all.iter().flat_map(|workload| &workload.forwards).map(rules::external_ca).collect();
     match nova_policy::rules::validate("", &RulesSpec { external_cas, ..RulesSpec::default() }) {
         Ok(_) => Ok(()),
-        Err(report) => bail!(part::describe(&report).join("\n")),
+        Err(report) => Err(RuleError::Rejected { problems: part::describe(&report) }),
     }
 }
 
@@ -117,7 +129,7 @@ impl BundleWriter {
     ///
     /// `active` lists the workloads of all supervisors that run or are about to. The others in `all` are only
     /// destinations. A rule that does not compile is logged and grants nothing.
-    pub(crate) fn write(&mut self, active: &[&Workload], all: &[&Workload]) -> anyhow::Result<Written> {
+    pub(crate) fn write(&mut self, active: &[&Workload], all: &[&Workload]) -> Result<Written, BundleError> {
         self.update_parts(active, all);
         self.sign_if_due(SystemTime::now())
     }
@@ -157,7 +169,7 @@ impl BundleWriter {
         }
     }
 
-    fn sign_if_due(&mut self, now: SystemTime) -> anyhow::Result<Written> {
+    fn sign_if_due(&mut self, now: SystemTime) -> Result<Written, BundleError> {
         if let Some(last) = &self.last
             && self.changed.is_empty()
             && last.fresh.contains(&now)
@@ -167,7 +179,7 @@ impl BundleWriter {
         }
 
         let since_epoch = now.duration_since(UNIX_EPOCH).unwrap_or_default();
-        let serial = self.serials.next(&self.home, &self.path, u64::try_from(since_epoch.as_millis())?)?;
+        let serial = self.serials.next(&self.home, &self.path, since_epoch.as_millis() as u64)?;
         let key = &SigningKey::from_file(&self.home.join("node/key.pem"))?;
         let options =
             PublishOptions { key, key_id: KEY_ID, serial, now: since_epoch.as_secs(), expires_in: LIFETIME.as_secs() };

@@ -9,7 +9,7 @@ use std::sync::{Mutex, PoisonError};
 
 use nova_bundle::MAX_COMPRESSED;
 use nova_daemon::file_watch;
-use nova_local::home::{Home, write_private};
+use nova_local::home::{Home, StateError, write_private};
 use nova_policy::controller::StoredBundle;
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +31,7 @@ pub(super) struct Serials(Range<u64>);
 
 impl Serials {
     /// Returns the serial for the successor of `bundle`.
-    pub(super) fn next(&mut self, home: &Home, bundle: &Path, now_ms: u64) -> anyhow::Result<u64> {
+    pub(super) fn next(&mut self, home: &Home, bundle: &Path, now_ms: u64) -> Result<u64, StateError> {
         if self.0.is_empty() {
             // The clock and the last bundle cover for a lost counter.
             let last = file_watch::read(bundle, MAX_COMPRESSED as u64).unwrap_or_default();
@@ -46,7 +46,7 @@ impl Serials {
 }
 
 /// Durably reserves a block above `floor` and above all earlier blocks.
-fn reserve(home: &Home, floor: u64) -> anyhow::Result<Range<u64>> {
+fn reserve(home: &Home, floor: u64) -> Result<Range<u64>, StateError> {
     let _guard = COUNTER_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let counter: Counter = home.read_json(COUNTER_FILE).unwrap_or_default();
     let start = counter.serial.max(floor) + 1;

@@ -4,25 +4,49 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use anyhow::{anyhow, ensure};
+use nova_daemon::error_chain::format_error_chain;
 use nova_linux::rlimit::hard_limit;
 use nova_local::grant::{self, join};
-use nova_local::home::StateLock;
+use nova_local::home::{StateError, StateLock};
 use nova_local::host::file_limit::FileLimit;
 use nova_local::rules::{self, peers};
 use nova_local::shares::SharedPaths;
 use nova_local::{compat, hints, names, profile, records, secret, volume};
 use nova_local_api::{Create, Created, Error, ErrorCode, EventKind, Notes, POD_UID_BYTES, Workload};
+use nova_model::MaxConnectionsError;
 use nova_proto::spec::Runtime;
 
-use super::node::{Node, blocking, failed_precondition, internal, invalid, placement};
+use super::node::{Node, blocking, failed_precondition, internal, placement};
 use super::{grants, inputs, remove};
 use crate::{bundle, ports};
 
+/// A new workload is invalid.
+#[derive(Debug, thiserror::Error)]
+enum SpecError {
+    #[error("invalid name {name:?}: {cause}")]
+    Name { name: String, cause: &'static str },
+    #[error("invalid pod UID: use {POD_UID_BYTES} random bytes in lower-case hexadecimal")]
+    PodUid,
+    #[error("only the node sets `damage`, `is_supervised` and `is_recording_approved`: omit them")]
+    NodeFields,
+    #[error("--rm conflicts with --restart: remove one")]
+    RemoveAndRestart,
+    #[error("invalid max_connections: {remedy}")]
+    MaxConnections { remedy: MaxConnectionsError },
+    #[error("invalid name of a credential")]
+    CredentialName,
+    #[error("each secret needs exactly one value")]
+    SecretValues,
+    #[error(transparent)]
+    Setting(#[from] compat::CheckError),
+    #[error(transparent)]
+    Grant(#[from] grant::GrantError),
+}
+
 pub(super) async fn create(node: &Arc<Node>, request: Create) -> Result<Created, Error> {
     node.defer_if_stopping().await;
-    validate(&request).map_err(invalid)?;
-    FileLimit::current().check(&request.workload).map_err(failed_precondition)?;
+    validate(&request)?;
+    FileLimit::current().check(&request.workload)?;
 
     let has_microvms = node.agent.node().guests.has_microvms();
     if request.workload.runtime() == Runtime::Microvm && !has_microvms {
@@ -58,18 +82,24 @@ pub(super) async fn create(node: &Arc<Node>, request: Create) -> Result<Created,
 }
 
 /// Checks the names that become paths, and the values that the compiler and the agent do not check.
-fn validate(Create { workload, secret_values, .. }: &Create) -> anyhow::Result<()> {
-    names::parse(&workload.name).map_err(|cause| anyhow!("invalid name {:?}: {cause}", workload.name))?;
+fn validate(Create { workload, secret_values, .. }: &Create) -> Result<(), SpecError> {
+    names::parse(&workload.name).map_err(|cause| SpecError::Name { name: workload.name.clone(), cause })?;
     let id = hex::decode(&workload.pod_uid).unwrap_or_default();
     let is_valid_id = id.len() == POD_UID_BYTES && hex::encode(id) == workload.pod_uid;
-    ensure!(is_valid_id, "invalid pod UID: use {POD_UID_BYTES} random bytes in lower-case hexadecimal");
+    if !is_valid_id {
+        return Err(SpecError::PodUid);
+    }
 
     let has_node_fields = workload.damage.is_some() || workload.is_supervised || workload.is_recording_approved;
-    ensure!(!has_node_fields, "only the node sets `damage`, `is_supervised` and `is_recording_approved`: omit them");
-    ensure!(!workload.auto_remove || workload.guest.restart.is_none(), "--rm conflicts with --restart: remove one");
+    if has_node_fields {
+        return Err(SpecError::NodeFields);
+    }
+    if workload.auto_remove && workload.guest.restart.is_some() {
+        return Err(SpecError::RemoveAndRestart);
+    }
 
     if let Some(limit) = workload.max_connections {
-        nova_model::check_max_connections(limit).map_err(|remedy| anyhow!("invalid max_connections: {remedy}"))?;
+        nova_model::check_max_connections(limit).map_err(|remedy| SpecError::MaxConnections { remedy })?;
     }
 
     compat::check(workload)?;
@@ -78,8 +108,12 @@ fn validate(Create { workload, secret_values, .. }: &Create) -> anyhow::Result<(
     }
 
     let credentials: BTreeSet<_> = workload.secrets.iter().map(|secret| &secret.credential).collect();
-    ensure!(credentials.iter().all(|name| nova_model::is_plain_name(name)), "invalid name of a credential");
-    ensure!(credentials.into_iter().eq(secret_values.keys()), "each secret needs exactly one value");
+    if !credentials.iter().all(|name| nova_model::is_plain_name(name)) {
+        return Err(SpecError::CredentialName);
+    }
+    if !credentials.into_iter().eq(secret_values.keys()) {
+        return Err(SpecError::SecretValues);
+    }
     Ok(())
 }
 
@@ -94,41 +128,41 @@ fn save(
     let others: Vec<_> = node.entries().iter().map(|entry| entry.workload()).collect();
     let others: Vec<&Workload> = others.iter().map(Arc::as_ref).collect();
     check_unique(node, &workload, &others)?;
-    secret::check_files(&workload, &others).map_err(failed_precondition)?;
+    secret::check_files(&workload, &others)?;
 
-    let image = profile::image_of(&workload).map_err(invalid)?;
+    let image = profile::image_of(&workload)?;
     if workload.image_name.is_empty() {
         workload.image_name = profile::image_name(home, &image);
     }
-    if home.images().find(image.as_str()).map_err(internal)?.is_none() {
+    if home.images().find(image.as_str()).map_err(StateError::Io)?.is_none() {
         let message = format!("the image {} is not in the store: pull it again", workload.image_name);
         return Err(Error::new(ErrorCode::NotFound, message));
     }
     if let Some(ownership) = &ownership {
-        volume::apply_ownership(home, ownership, &mut workload).map_err(failed_precondition)?;
+        volume::apply_ownership(home, ownership, &mut workload)?;
     }
 
     workload.created_at = nova_agent::history::now_ms();
     peers::infer_ports(&mut workload, &others);
-    ports::assign_address(&node.allocation, &mut workload, &others).map_err(failed_precondition)?;
-    ports::choose_published(&mut workload.published, &others).map_err(failed_precondition)?;
+    ports::assign_address(&node.allocation, &mut workload, &others)?;
+    ports::choose_published(&mut workload.published, &others)?;
 
     let snapshot = node.snapshot();
     let mut all = snapshot.all();
     placement(&workload)?;
-    volume::check_sharing(home, &workload).map_err(failed_precondition)?;
-    bundle::check(&workload, &all).map_err(invalid)?;
-    profile::prepare(home, lock, &mut workload).map_err(failed_precondition)?;
+    volume::check_sharing(home, &workload)?;
+    bundle::check(&workload, &all)?;
+    profile::prepare(home, lock, &mut workload)?;
 
     all.push(&workload);
     let mut notes = describe_grants(&workload, &all);
     notes.extend(rules::limits::warnings(&workload, None, &all));
     notes.extend(FileLimit::current().warning(&workload));
     notes.extend(ulimit_warnings(&workload));
-    notes.extend(register_mounts(node, lock, &workload).map_err(internal)?);
-    share_volumes(node, &workload, &others).map_err(internal)?;
+    notes.extend(register_mounts(node, lock, &workload)?);
+    share_volumes(node, &workload, &others)?;
 
-    write_record(node, &workload, &secret_values).map_err(internal)?;
+    write_record(node, &workload, &secret_values)?;
     Ok(Created { workload, notes })
 }
 
@@ -150,7 +184,7 @@ fn check_unique(node: &Node, workload: &Workload, others: &[&Workload]) -> Resul
 }
 
 /// Records the workload's writable shares, and the owner of its volumes.
-fn register_mounts(node: &Node, lock: &StateLock, workload: &Workload) -> anyhow::Result<Notes> {
+fn register_mounts(node: &Node, lock: &StateLock, workload: &Workload) -> Result<Notes, StateError> {
     let home = &node.home;
     if workload.writable_shares().next().is_some() {
         SharedPaths::load(home)?.add(home, lock, workload.writable_shares().map(PathBuf::from))?;
@@ -164,11 +198,11 @@ fn register_mounts(node: &Node, lock: &StateLock, workload: &Workload) -> anyhow
 }
 
 /// Makes a directory of each new volume that several workloads mount. They take turns on an existing disk.
-fn share_volumes(node: &Node, workload: &Workload, others: &[&Workload]) -> anyhow::Result<()> {
+fn share_volumes(node: &Node, workload: &Workload, others: &[&Workload]) -> Result<(), Error> {
     let Some(images) = &node.agent.node().images else { return Ok(()) };
     for name in workload.guest.mounts.iter().filter_map(|mount| mount.volume.as_deref()) {
         if others.iter().any(|other| !other.is_removed && volume::mounts_of(other, name).next().is_some()) {
-            images.share_volume(name)?;
+            images.share_volume(name).map_err(|error| internal(format_error_chain(&error)))?;
         }
     }
 
@@ -192,7 +226,7 @@ fn ulimit_warnings(workload: &Workload) -> Notes {
     notes
 }
 
-fn write_record(node: &Node, workload: &Workload, secret_values: &BTreeMap<String, String>) -> anyhow::Result<()> {
+fn write_record(node: &Node, workload: &Workload, secret_values: &BTreeMap<String, String>) -> Result<(), StateError> {
     let home = &node.home;
     if secret_values.is_empty() {
         return records::save(home, workload);
@@ -237,4 +271,10 @@ fn describe_grants(workload: &Workload, all: &[&Workload]) -> Notes {
         notes.push(format!("existing grants let these workloads call {}: {}", workload.name, join(callers, ", ")));
     }
     notes
+}
+
+impl From<SpecError> for Error {
+    fn from(error: SpecError) -> Self {
+        Self::new(ErrorCode::InvalidArgument, format_error_chain(&error))
+    }
 }

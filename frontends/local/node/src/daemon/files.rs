@@ -3,12 +3,12 @@
 use std::fs::File;
 
 use nova_agent::pods::FileGuest;
-use nova_local::home::create_private_dir;
+use nova_local::home::{StateError, create_private_dir};
 use nova_local_api::{Console, Error, OpenFiles, State};
 use tokio::sync::oneshot;
 
 use super::entry::Entry;
-use super::node::{Node, failed_precondition, internal, placement};
+use super::node::{Node, failed_precondition, placement};
 use super::{lifecycle, tracker};
 
 /// The result of the call. A guest that was booted for it is stopped once this is dropped.
@@ -46,8 +46,8 @@ async fn serve_inactive(node: &Node, entry: &Entry, client: oneshot::Sender<Leas
 
     // The next daemon would otherwise take the writable layer for an interrupted start.
     if entry.status().state == State::Created {
-        create_private_dir(&node.home.container_dir(&entry.id)).map_err(internal)?;
-        File::create(node.home.unstarted_marker(&entry.id)).map_err(internal)?;
+        create_private_dir(&node.home.container_dir(&entry.id))?;
+        File::create(node.home.unstarted_marker(&entry.id)).map_err(StateError::Io)?;
     }
 
     let mut guest = FileGuest::new(node.agent.node(), placement(&workload)?);

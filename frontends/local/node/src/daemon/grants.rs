@@ -12,13 +12,13 @@ use nova_local_api::{
 };
 
 use super::entry::Entry;
-use super::node::{Node, SUPERVISOR_TIMEOUT, failed_precondition, internal, invalid, placement};
+use super::node::{Node, SUPERVISOR_TIMEOUT, failed_precondition, invalid, placement};
 use super::publisher::Publisher;
 use super::tracker;
 use crate::bundle;
 
 pub(super) async fn add(node: &Node, AddGrants { id, grants }: AddGrants) -> Result<Notes, Error> {
-    grants.iter().try_for_each(grant::validate).map_err(invalid)?;
+    grants.iter().try_for_each(grant::validate)?;
 
     let entry = node.get(&id)?;
     let previous = entry.workload();
@@ -58,7 +58,7 @@ fn insert_networks(
     peers::add_ports(workload, offered);
 
     placement(workload)?;
-    bundle::check(workload, all).map_err(invalid)
+    Ok(bundle::check(workload, all)?)
 }
 
 /// Makes the workloads on the networks of `caller` offer the ports that it names.
@@ -82,7 +82,7 @@ async fn open_ports(node: &Node, id: &str, ports: BTreeSet<u16>) -> Result<(), E
     let entry = node.get(id)?;
     let updated = node.update(&entry, move |workload, all| {
         peers::add_ports(workload, ports);
-        peers::check_rule_count(workload, all).map_err(invalid)?;
+        peers::check_rule_count(workload, all)?;
         placement(workload).map(drop)
     });
     updated.await?;
@@ -106,7 +106,7 @@ fn insert_grants(workload: &mut Workload, grants: Vec<Grant>, all: &[&Workload])
         }
     }
 
-    bundle::check(workload, all).map_err(invalid)
+    Ok(bundle::check(workload, all)?)
 }
 
 pub(super) async fn revoke(node: &Node, RevokeGrants { id, grants, networks }: RevokeGrants) -> Result<Notes, Error> {
@@ -179,7 +179,7 @@ fn insert_forward(workload: &mut Workload, request: OpenForward, all: &[&Workloa
     workload.forwards.push(Forward { name, identity, ca_pem, ports });
 
     placement(workload)?;
-    bundle::check(workload, all).map_err(invalid)
+    Ok(bundle::check(workload, all)?)
 }
 
 /// Gives each target a port number that the workload does not use: its own, or else the highest.
@@ -208,7 +208,7 @@ async fn activate_forward(node: &Node, entry: &Entry, name: &str) -> Result<BTre
     let workload = entry.workload();
     let mut addrs = BTreeMap::new();
     for port in workload.forwards.iter().filter(|forward| forward.name == name).flat_map(|forward| &forward.ports) {
-        addrs.insert(port.target, node.allocation.loopback_addr(&workload, port.number).map_err(internal)?);
+        addrs.insert(port.target, node.allocation.loopback_addr(&workload, port.number)?);
     }
 
     Ok(addrs)

@@ -2,20 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
+use nova_daemon::error_chain::format_error_chain;
 use nova_daemon::file_watch::{self, FileVersions};
 use nova_daemon::files::unless_missing;
-use nova_local::home::{Home, create_supervisor_dir, write_private};
+use nova_local::home::{Home, StateError, create_supervisor_dir, write_private};
 use nova_local::network::NetworkSettings;
 use nova_local::secret::SecretValue;
 use nova_local::{names, pod, trash};
-use nova_local_api::Workload;
+use nova_local_api::{Error, ErrorCode, Workload};
 
-use crate::bundle::BundleWriter;
-use crate::{config, pki};
+use crate::bundle::{BundleError, BundleWriter};
+use crate::config;
+use crate::pki::{self, PkiError};
 
 /// The host's files that supervisors need, and cannot see from their jails.
 pub(super) const HOSTS: &str = "/etc/hosts";
@@ -26,6 +28,19 @@ pub(super) const RESOLV_CONF: &str = "/etc/resolv.conf";
 pub(super) struct Snapshot {
     all: Vec<Arc<Workload>>,
     active: Vec<Arc<Workload>>,
+}
+
+/// A failure to write a supervisor's files.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InputError {
+    #[error(transparent)]
+    Bundle(#[from] BundleError),
+    #[error(transparent)]
+    Pki(#[from] PkiError),
+    #[error(transparent)]
+    State(#[from] StateError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
 }
 
 impl Snapshot {
@@ -82,7 +97,7 @@ impl InputWriter {
     }
 
     /// Brings the files in line with `snapshot`, and renews those that are due.
-    pub(super) fn write(&mut self, snapshot: &Snapshot) -> anyhow::Result<()> {
+    pub(super) fn write(&mut self, snapshot: &Snapshot) -> Result<(), InputError> {
         let result = self.write_files(snapshot);
         if !matches!(result, Ok(false)) {
             self.version.changes += 1;
@@ -92,7 +107,7 @@ impl InputWriter {
     }
 
     /// Returns whether a file has changed.
-    fn write_files(&mut self, snapshot: &Snapshot) -> anyhow::Result<bool> {
+    fn write_files(&mut self, snapshot: &Snapshot) -> Result<bool, InputError> {
         let dedicated = self.dedicated.as_deref();
         let inputs = config::inputs_dir(&self.home, dedicated);
         let secrets = config::secrets_dir(&self.home, dedicated);
@@ -120,7 +135,7 @@ impl InputWriter {
         Ok(has_changed || bundle.is_new)
     }
 
-    fn write_proxy_login(&self, path: &Path) -> anyhow::Result<()> {
+    fn write_proxy_login(&self, path: &Path) -> Result<(), StateError> {
         match NetworkSettings::load(&self.home)?.proxy.and_then(|proxy| proxy.login) {
             Some(login) => write_private(path, login.as_bytes()).map(drop),
             None => trash::remove_tree(path),
@@ -128,7 +143,7 @@ impl InputWriter {
     }
 
     /// Issues the SVIDs of `served`, and deletes all others.
-    fn write_svids(&self, dir: &Path, served: &[&Workload]) -> anyhow::Result<bool> {
+    fn write_svids(&self, dir: &Path, served: &[&Workload]) -> Result<bool, InputError> {
         let mut has_changed = pki::install_roots(&self.home, dir)?;
         let mut needed = BTreeSet::from([pki::ROOTS_FILE.to_owned()]);
         for workload in served {
@@ -160,7 +175,11 @@ impl InputWriter {
 }
 
 /// Stores the values of a workload's secrets where only its supervisor reads them.
-pub(super) fn store_secrets(home: &Home, workload: &Workload, values: &BTreeMap<String, String>) -> anyhow::Result<()> {
+pub(super) fn store_secrets(
+    home: &Home,
+    workload: &Workload,
+    values: &BTreeMap<String, String>,
+) -> Result<(), StateError> {
     let dir = secrets_dir(home, workload).join("credentials");
     create_supervisor_dir(&dir)?;
 
@@ -176,7 +195,7 @@ pub(super) fn replace_secret(
     workload: &Workload,
     credential: &str,
     value: Option<SecretValue>,
-) -> anyhow::Result<bool> {
+) -> Result<bool, StateError> {
     let path = secrets_dir(home, workload).join("credentials").join(credential);
     match value {
         Some(value) => write_private(&path, &value),
@@ -185,7 +204,7 @@ pub(super) fn replace_secret(
 }
 
 /// Deletes the SVID and the secrets of a workload whose guest is gone, and the inputs of its dedicated supervisor.
-pub(super) fn remove(home: &Home, workload: &Workload) -> anyhow::Result<()> {
+pub(super) fn remove(home: &Home, workload: &Workload) -> Result<(), StateError> {
     let dir = secrets_dir(home, workload);
     if workload.is_dedicated {
         trash::remove_tree(&config::inputs_dir(home, Some(&workload.name)))?;
@@ -202,7 +221,7 @@ pub(super) fn remove(home: &Home, workload: &Workload) -> anyhow::Result<()> {
 }
 
 /// Deletes the shared supervisor's credentials that no workload has. A damaged record does not name its own.
-pub(super) fn remove_orphaned_secrets(home: &Home, workloads: &[Arc<Workload>]) -> anyhow::Result<()> {
+pub(super) fn remove_orphaned_secrets(home: &Home, workloads: &[Arc<Workload>]) -> Result<(), StateError> {
     let secrets = workloads.iter().flat_map(|workload| &workload.secrets);
     let needed: BTreeSet<&str> = secrets.map(|secret| secret.credential.as_str()).collect();
 
@@ -217,4 +236,10 @@ pub(super) fn remove_orphaned_secrets(home: &Home, workloads: &[Arc<Workload>]) 
 
 fn secrets_dir(home: &Home, workload: &Workload) -> PathBuf {
     config::secrets_dir(home, config::dedicated_name(workload))
+}
+
+impl From<InputError> for Error {
+    fn from(error: InputError) -> Self {
+        Self::new(ErrorCode::Internal, format_error_chain(&error))
+    }
 }

@@ -104,7 +104,7 @@ async fn boot(node: &Arc<Node>, entry: &Arc<Entry>, wait_for_attach: bool) -> Re
     if let Some(damage) = &entry.workload().damage {
         return Err(failed_precondition(damage));
     }
-    ports::check_published(&entry.workload()).map_err(failed_precondition)?;
+    ports::check_published(&entry.workload())?;
     apply_profile(node, entry).await?;
 
     let mut notes = start_warnings(node, &entry.workload());
@@ -138,8 +138,8 @@ async fn publish_and_place(node: &Arc<Node>, entry: &Arc<Entry>, wait_for_attach
         return Err(Error::new(ErrorCode::Unavailable, "the node is stopping: repeat this command"));
     }
 
-    trash::remove_tree(&tracker::disk_full_marker(node, entry)).map_err(internal)?;
-    trash::remove_tree(&node.home.unstarted_marker(&entry.id)).map_err(internal)?;
+    trash::remove_tree(&tracker::disk_full_marker(node, entry))?;
+    trash::remove_tree(&node.home.unstarted_marker(&entry.id))?;
     if let Some(guard) = node.disk_guard.get() {
         guard.unpark();
     }
@@ -160,9 +160,7 @@ async fn apply_profile(node: &Node, entry: &Entry) -> Result<(), Error> {
     if profile::may_change(&node.home, &entry.workload()) {
         let home = node.home.clone();
         let storage = entry.unless_stopped(node.lock_storage()).await??;
-        let updated = node.update(entry, move |workload, _| {
-            profile::enforce(&home, storage.state(), workload).map_err(failed_precondition)
-        });
+        let updated = node.update(entry, move |workload, _| Ok(profile::enforce(&home, storage.state(), workload)?));
         updated.await?;
     }
 
@@ -174,7 +172,7 @@ async fn apply_profile(node: &Node, entry: &Entry) -> Result<(), Error> {
 
 async fn reload_syscall_supervisor(node: &Node) -> Result<(), Error> {
     let home = node.home.clone();
-    blocking(move || profile::store::reload(&home).map_err(|error| Error::new(ErrorCode::Unavailable, error))).await
+    blocking(move || Ok(profile::store::reload(&home)?)).await
 }
 
 pub(super) async fn end_recordings(node: &Node, request: EndRecordings) -> Result<(), Error> {

@@ -76,7 +76,7 @@ async fn flush(node: Arc<Node>, publisher: Arc<Publisher>) -> Result<(), Error> 
 
 fn empty_trash(home: &Home) {
     if let Err(error) = trash::empty(home) {
-        tracing::warn!("{error:#}");
+        tracing::warn!("{error}");
     }
 }
 

@@ -28,22 +28,55 @@ mod tracker;
 
 use std::convert::Infallible;
 use std::fs::File;
+use std::io;
 use std::sync::Arc;
 
-use anyhow::Context;
 use nova_agent::Agent;
+use nova_agent::host::sockets::SocketError;
+use nova_daemon::logging::LoggingError;
 use nova_daemon::unix::UnixListener;
-use nova_local::home::Home;
+use nova_local::home::{Home, StateError};
 use nova_local::{pid_file, records};
 use nova_local_api::Workload;
 use tokio::task::JoinSet;
 
 use self::node::Node;
-use crate::config::{self, Allocation};
-use crate::{pki, session};
+use crate::config::{self, Allocation, ConfigError};
+use crate::pki::{self, PkiError};
+use crate::session;
+
+/// The failure that has ended the daemon, or has kept it from starting.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct NodeError(RunError);
+
+/// The cause of a [`NodeError`].
+#[derive(Debug, thiserror::Error)]
+enum RunError {
+    #[error("failed to read the workload records: {cause}")]
+    Records { cause: StateError },
+    #[error(transparent)]
+    Agent(#[from] nova_agent::app::RunError),
+    #[error(transparent)]
+    Logging(#[from] LoggingError),
+    #[error(transparent)]
+    Socket(#[from] SocketError),
+    #[error(transparent)]
+    Config(#[from] ConfigError),
+    #[error(transparent)]
+    Pki(#[from] PkiError),
+    #[error(transparent)]
+    State(#[from] StateError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
 
 /// Runs the daemon on the main thread until it is stopped. Returns at once if another one is running.
-pub fn run(home: &Home) -> anyhow::Result<()> {
+pub fn run(home: &Home) -> Result<(), NodeError> {
+    run_detached(home).map_err(NodeError)
+}
+
+fn run_detached(home: &Home) -> Result<(), RunError> {
     session::detach();
     let Some(pid_file) = pid_file::acquire(home)? else { return Ok(()) };
     nova_daemon::logging::init()?;
@@ -58,7 +91,7 @@ pub fn run(home: &Home) -> anyhow::Result<()> {
     result
 }
 
-async fn serve(home: &Home, pid_file: &File) -> anyhow::Result<()> {
+async fn serve(home: &Home, pid_file: &File) -> Result<(), RunError> {
     // Clients wait in the backlog until the node is ready.
     let listener = nova_agent::host::sockets::listen(&home.api_socket(), 0o600, None)?;
 
@@ -81,8 +114,8 @@ async fn serve(home: &Home, pid_file: &File) -> anyhow::Result<()> {
 }
 
 /// Restores the workloads and starts the daemon's tasks. It does not yield, so no pod boots before its rules exist.
-fn start(node: &Arc<Node>, listener: UnixListener, pid_file: File) -> anyhow::Result<JoinSet<Infallible>> {
-    for workload in records::all(&node.home).context("failed to read the workload records")? {
+fn start(node: &Arc<Node>, listener: UnixListener, pid_file: File) -> Result<JoinSet<Infallible>, RunError> {
+    for workload in records::all(&node.home).map_err(|cause| RunError::Records { cause })? {
         restore(node, workload);
     }
     for pod in node.pod_statuses() {

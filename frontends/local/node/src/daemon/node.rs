@@ -168,7 +168,7 @@ impl Node {
     pub(super) async fn lock_storage(&self) -> Result<StorageLock, Error> {
         let turn = Arc::clone(&self.storage_queue).lock_owned().await;
         let home = self.home.clone();
-        blocking(move || Ok(StorageLock { state: home.lock().map_err(internal)?, _turn: turn })).await
+        blocking(move || Ok(StorageLock { state: home.lock()?, _turn: turn })).await
     }
 
     /// Changes and saves a record. `change` runs on a blocking thread, and also receives all current records. Returns
@@ -189,7 +189,7 @@ impl Node {
         let mut workload = Workload::clone(&current);
         let updated = blocking(move || {
             change(&mut workload, &snapshot.all())?;
-            records::save(&home, &workload).map_err(internal)?;
+            records::save(&home, &workload)?;
             Ok(workload)
         });
         let updated = updated.await?;

@@ -11,11 +11,11 @@ use nova_agent::{Agent, SupervisorStatus, shared_name};
 use nova_local::admin;
 use nova_local::home::Home;
 use nova_local_api::{Error, ErrorCode, TENANT};
-use nova_proto::ids::{TenantId, WorkloadId, WorkloadKey};
+use nova_proto::ids::{InvalidIdError, TenantId, WorkloadId, WorkloadKey};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
-use super::inputs::{InputVersion, InputWriter, Snapshot};
+use super::inputs::{InputError, InputVersion, InputWriter, Snapshot};
 
 /// Interval between checks that an awaited supervisor still has a process.
 const PROCESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -95,10 +95,10 @@ impl Publisher {
     }
 
     /// Writes the files on the current thread, before any task has run.
-    pub(super) fn write_blocking(&self, snapshot: &Snapshot) -> anyhow::Result<()> {
-        match &mut *self.writer.try_lock()? {
-            Some(writer) => writer.write(snapshot),
-            None => Ok(()),
+    pub(super) fn write_blocking(&self, snapshot: &Snapshot) -> Result<(), InputError> {
+        match self.writer.try_lock().as_deref_mut() {
+            Ok(Some(writer)) => writer.write(snapshot),
+            Ok(None) | Err(_) => Ok(()),
         }
     }
 
@@ -131,11 +131,10 @@ impl Publisher {
             if let Some(writer) = &mut *guard {
                 writer.write(&snapshot)?;
             }
-            anyhow::Ok(guard)
+            Ok::<_, InputError>(guard)
         });
 
-        let result = writing.await.unwrap_or_else(|panic| Err(panic.into()));
-        let guard = result.map_err(|error| Error::new(ErrorCode::Internal, error))?;
+        let guard = writing.await.map_err(|panic| Error::new(ErrorCode::Internal, panic))??;
         self.written.store(covered, Ordering::Relaxed);
         Ok(guard.as_ref().map(|writer| writer.version))
     }
@@ -199,6 +198,6 @@ impl Publisher {
     }
 }
 
-fn workload_key(name: &str) -> anyhow::Result<WorkloadKey> {
+fn workload_key(name: &str) -> Result<WorkloadKey, InvalidIdError> {
     Ok(WorkloadKey { tenant: TenantId::new(TENANT)?, name: WorkloadId::new(name)? })
 }

@@ -7,13 +7,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use nova_agent::pods::Phase;
-use nova_local::home::StateLock;
+use nova_local::home::{StateError, StateLock};
 use nova_local::{admin, profile, records, trash, volume};
 use nova_local_api::{Error, Notes, Remove, State, Workload};
 use nova_local_repo::Workspace;
 
 use super::entry::Entry;
-use super::node::{Node, blocking, failed_precondition, internal};
+use super::node::{Node, blocking, failed_precondition};
 use super::{inputs, tracker};
 use crate::ports;
 
@@ -75,7 +75,7 @@ async fn check_fetched(node: &Node, entry: &Entry) -> Result<(), Error> {
 
     let home = node.home.clone();
     let workload = entry.workload();
-    let check = blocking(move || nova_local_repo::check_fetched(&home, &workload).map_err(failed_precondition));
+    let check = blocking(move || Ok(nova_local_repo::check_fetched(&home, &workload)?));
     // A guest can make the check slow. The next daemon repeats it.
     let result = tokio::select! {
         biased;
@@ -164,7 +164,7 @@ async fn mark_removed(node: &Node, entry: &Entry) -> Result<(), Error> {
 
     let removed = Workload { is_removed: true, ..Workload::clone(&workload) };
     let home = node.home.clone();
-    blocking(move || records::set_removed(&home, &workload, true).map_err(internal)).await?;
+    blocking(move || Ok(records::set_removed(&home, &workload, true)?)).await?;
 
     entry.set_workload(removed);
     node.agent.pods().remove(&entry.id);
@@ -186,13 +186,12 @@ async fn finish(node: &Arc<Node>, entry: &Entry, with_volumes: bool) -> Result<N
     let lock = node.record_lock.lock().await;
     let deleting = Arc::clone(node);
     let workload = entry.workload();
-    let trashed =
-        blocking(move || delete_files(&deleting, storage.state(), &workload, with_volumes).map_err(internal)).await?;
+    let trashed = blocking(move || Ok(delete_files(&deleting, storage.state(), &workload, with_volumes)?)).await?;
     node.publish_later(entry);
     node.forget(entry);
     drop(lock);
 
-    match blocking(|| trash::delete(trashed).map_err(internal)).await {
+    match blocking(|| Ok(trash::delete(trashed)?)).await {
         Ok(()) => Ok(Notes::new()),
         Err(error) => Ok(vec![format!("warning: {error}; delete it to free its space")]),
     }
@@ -204,7 +203,7 @@ fn delete_files(
     lock: &StateLock,
     workload: &Workload,
     with_volumes: bool,
-) -> anyhow::Result<Vec<PathBuf>> {
+) -> Result<Vec<PathBuf>, StateError> {
     let home = &node.home;
     inputs::remove(home, workload)?;
     profile::release(home, lock, workload)?;

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_local::home::Home;
-use nova_local::secret::{self, SecretValue};
+use nova_local::secret::{self, SecretError, SecretValue};
 use nova_local_api::{Error, Notes, Secret, WatchedFile, Workload};
 use tokio::task::JoinSet;
 
 use super::entry::Entry;
 use super::inputs::{self, Snapshot};
-use super::node::{Node, blocking, internal};
+use super::node::{Node, blocking};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -21,9 +21,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 enum FileState {
     Valid(SecretValue),
     /// It has no valid value, as while a job rewrites it. The previous value stays in use.
-    Invalid(anyhow::Error),
+    Invalid(SecretError),
     /// It is gone, or its path has become unsafe. The value is withdrawn.
-    Unavailable(anyhow::Error),
+    Unavailable(SecretError),
 }
 
 /// Keeps the secrets of active workloads up to date. Each has its own task, since a file system can hang.
@@ -73,10 +73,10 @@ pub(super) async fn refresh(node: &Node, entry: &Entry) -> Result<Notes, Error> 
         let variable = &secret.variable;
         match blocking(move || Ok(read(&home, &file, first_read.as_deref(), &owner, &snapshot))).await? {
             FileState::Valid(value) => store(node, entry, secret, Some(value)).await?,
-            FileState::Invalid(error) => notes.push(format!("warning: {variable} keeps its last value: {error:#}")),
+            FileState::Invalid(error) => notes.push(format!("warning: {variable} keeps its last value: {error}")),
             FileState::Unavailable(error) => {
                 store(node, entry, secret, None).await?;
-                notes.push(format!("warning: calls to the hosts of {variable} are denied: {error:#}"));
+                notes.push(format!("warning: calls to the hosts of {variable} are denied: {error}"));
             }
         }
     }
@@ -108,8 +108,7 @@ async fn store(node: &Node, entry: &Entry, secret: &Secret, value: Option<Secret
 
     let home = node.home.clone();
     let credential = secret.credential.clone();
-    let replace = move || inputs::replace_secret(&home, &workload, &credential, value).map_err(internal);
-    if blocking(replace).await? {
+    if blocking(move || Ok(inputs::replace_secret(&home, &workload, &credential, value)?)).await? {
         entry.publisher.invalidate();
     }
     Ok(())

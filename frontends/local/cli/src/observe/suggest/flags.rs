@@ -153,6 +153,6 @@ impl Draft {
     fn compile(&self) -> anyhow::Result<Policy> {
         let others = self.all.iter().filter(|other| other.name != self.workload.name);
         let all: Vec<_> = others.cloned().chain([self.granted()]).collect();
-        rules::preview(&self.workload.name, &all)
+        Ok(rules::preview(&self.workload.name, &all)?)
     }
 }
