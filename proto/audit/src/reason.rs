@@ -4,7 +4,7 @@
 //! outsiders.
 
 /// The reason a connection or request was allowed, denied or closed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr, strum::VariantNames)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::EnumString, strum::IntoStaticStr, strum::VariantNames)]
 #[strum(serialize_all = "snake_case")]
 pub enum Reason {
     /// Allowed by a rule.
@@ -159,6 +159,11 @@ impl Reason {
     /// Returns the label used in audit records and metrics.
     pub fn as_str(self) -> &'static str {
         self.into()
+    }
+
+    /// Returns whether the reason says only that one side went away.
+    pub fn is_hangup(self) -> bool {
+        matches!(self, Self::Aborted | Self::Done | Self::Draining | Self::Reset)
     }
 
     /// Returns the coarser reason that is reported to the client.
