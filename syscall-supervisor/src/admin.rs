@@ -5,19 +5,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use nova_audit::{Field, SyscallReason, SyscallRecord};
 use nova_daemon::admin::to_json;
 use nova_daemon::audit;
 use nova_daemon::component::ComponentRegistry;
-use nova_profile::OUTAGE_REASONS;
 use nova_profile::store::AppIdentity;
 use nova_proto::admin::syscalls::{ActiveProfile, EndpointProfile, ReadyView, Request};
 use nova_proto::admin::{AdminError, ErrorCode};
+use nova_proto::ids::{ImageDigest, TenantId, WorkloadId};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::decider::SyscallDecider;
 use crate::denials::DenialTotal;
-use crate::event::{AuditEvent, SyscallOutcome};
+use crate::event::{SyscallOutcome, to_call};
 use crate::guests::{GuestHandler, GuestRegistry};
 
 /// Maximum denials in a response. The most recent are kept.
@@ -130,7 +131,7 @@ impl AdminState {
         let mut newest = BTreeMap::new();
         for ((workload, .., reason), total) in &totals {
             // Denials caused by an outage of this daemon do not belong in a profile.
-            if !OUTAGE_REASONS.contains(&reason.as_str()) {
+            if !reason.parse().is_ok_and(SyscallReason::is_outage) {
                 newest.entry(workload.clone()).or_insert(&total.app);
             }
         }
@@ -182,11 +183,9 @@ impl AdminState {
     }
 
     fn replay(&self, id: &str) -> Result<Replay, AdminError> {
-        let record = audit::find(&self.log_path, "id", id)?;
-        let parsed =
-            AppIdentity::deserialize(&record).and_then(|app| Ok((app, AuditEvent::deserialize(&record)?))).ok();
-        let call = parsed.and_then(|(app, event)| event.to_call().map(|call| (app, event, call)));
-        let (app, event, call) = call.ok_or_else(|| {
+        let record: SyscallRecord = audit::find(&self.log_path, Field::Id, id)?;
+        let event = &record.event;
+        let (app, call) = recorded_app(&record).zip(to_call(event)).ok_or_else(|| {
             let remedy = "use the id of an audit record of kind syscall";
             AdminError::new(ErrorCode::NoDecision, "audit record does not describe a syscall", remedy)
         })?;
@@ -197,7 +196,11 @@ impl AdminState {
             tenant: app.tenant.to_string(),
             program: event.program().to_owned(),
             call: event.call.clone(),
-            then: ReplayOutcome { verdict: event.verdict, reason: event.reason, profile: event.profile },
+            then: ReplayOutcome {
+                verdict: event.verdict.to_string(),
+                reason: event.reason.to_string(),
+                profile: event.profile.clone(),
+            },
             now: now.into(),
         })
     }
@@ -205,8 +208,18 @@ impl AdminState {
 
 impl From<SyscallOutcome> for ReplayOutcome {
     fn from(SyscallOutcome { verdict, reason, profile, .. }: SyscallOutcome) -> Self {
-        Self { verdict: verdict.as_str().to_owned(), reason: reason.to_owned(), profile: profile.to_string() }
+        Self { verdict: verdict.as_str().to_owned(), reason: reason.as_str().to_owned(), profile: profile.to_string() }
     }
+}
+
+fn recorded_app(record: &SyscallRecord) -> Option<AppIdentity> {
+    let tenant = TenantId::new(record.tenant.as_str()).ok()?;
+    let workload = WorkloadId::new(record.workload.as_str()).ok()?;
+    let image = match record.image.as_str() {
+        "" => None,
+        image => Some(ImageDigest::new(image).ok()?),
+    };
+    Some(AppIdentity { tenant, workload, image })
 }
 
 fn format_time(time: SystemTime) -> String {

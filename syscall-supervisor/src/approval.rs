@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use nova_audit::SyscallEvent;
 use nova_proto::ids::WorkloadKey;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-
-use crate::event::AuditEvent;
 
 /// The syscalls currently awaiting approval.
 pub(crate) struct ApprovalQueue {
@@ -33,7 +32,7 @@ pub(crate) struct HeldCall {
     pub(crate) workload: String,
     pub(crate) tenant: String,
     #[serde(flatten)]
-    pub(crate) event: AuditEvent,
+    pub(crate) event: SyscallEvent,
 }
 
 /// A guard that removes a syscall from the queue on drop.
@@ -58,7 +57,7 @@ impl ApprovalQueue {
     }
 
     /// Waits for an operator's verdict. A timeout counts as a denial.
-    pub(crate) async fn wait_for_approval(&self, workload: WorkloadKey, event: AuditEvent) -> bool {
+    pub(crate) async fn wait_for_approval(&self, workload: WorkloadKey, event: SyscallEvent) -> bool {
         let (tx, rx) = oneshot::channel();
         let _guard = QueueGuard { queue: self, id: self.enqueue(workload, event, tx) };
         matches!(timeout(self.hold_timeout.unwrap_or_default(), rx).await, Ok(Ok(true)))
@@ -75,7 +74,7 @@ impl ApprovalQueue {
         entry.is_some_and(|(_, tx)| tx.send(allow).is_ok())
     }
 
-    fn enqueue(&self, workload: WorkloadKey, event: AuditEvent, tx: oneshot::Sender<bool>) -> u64 {
+    fn enqueue(&self, workload: WorkloadKey, event: SyscallEvent, tx: oneshot::Sender<bool>) -> u64 {
         let mut state = self.state();
         state.last_id += 1;
         let id = state.last_id;

@@ -4,10 +4,11 @@ use std::collections::HashMap;
 use std::fmt::Display;
 use std::time::Duration;
 
+use nova_audit::{SyscallReason, Verdict};
 use nova_daemon::metrics::{DecisionLatency, MetricsSnapshot, WorkloadCounters};
 use nova_proto::ids::WorkloadKey;
 
-use crate::event::{self, SyscallOutcome, Verdict};
+use crate::event::{self, SyscallOutcome};
 
 /// Counters of syscalls, decisions and rejected connections.
 #[derive(Default)]
@@ -23,7 +24,7 @@ struct CounterKey {
     /// `None` for unknown syscalls. This bounds label cardinality, since a guest can send any 32-bit number.
     number: Option<u32>,
     verdict: Verdict,
-    reason: &'static str,
+    reason: SyscallReason,
 }
 
 impl SyscallCounters {
@@ -35,8 +36,8 @@ impl SyscallCounters {
         self.syscalls.update(&workload.to_string(), key, |total| *total += count);
     }
 
-    pub(crate) fn count_rejected_connection(&self, workload: &WorkloadKey, reason: &'static str) {
-        self.rejected_connections.update(&workload.to_string(), reason, |total| *total += 1);
+    pub(crate) fn count_rejected_connection(&self, workload: &WorkloadKey, reason: SyscallReason) {
+        self.rejected_connections.update(&workload.to_string(), reason.as_str(), |total| *total += 1);
     }
 
     pub(crate) fn observe_decision(&self, duration: Duration) {
@@ -63,7 +64,7 @@ impl SyscallCounters {
             let mut by_name: HashMap<(String, &str, &str), u64> = HashMap::new();
             for (CounterKey { arch, number, verdict, reason }, count) in counts {
                 let call = number.map_or_else(|| "other".to_owned(), |number| event::syscall_name(arch, number));
-                *by_name.entry((call, verdict.as_str(), reason)).or_default() += count;
+                *by_name.entry((call, verdict.as_str(), reason.as_str())).or_default() += count;
             }
 
             for ((call, verdict, reason), count) in by_name {

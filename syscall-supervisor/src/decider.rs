@@ -3,43 +3,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use nova_audit::{SyscallKind, SyscallReason, Verdict};
 use nova_daemon::audit::AuditLog;
 use nova_profile::store::{AppIdentity, ProfileStore};
-use nova_profile::{Arch, SyscallDecision, SyscallReason};
+use nova_profile::{Arch, SyscallDecision};
 use nova_proto::syscalls::{LaunchPlan, PendingCall};
 
 use crate::approval::ApprovalQueue;
 use crate::endpoints::Endpoint;
-use crate::event::{AuditEvent, SyscallOutcome, Verdict};
+use crate::event::{self, SyscallOutcome};
 
 /// The errno for denials that do not come from a profile.
 const EPERM: u16 = 1;
-
-/// Reason codes produced by this daemon, in addition to those of [`SyscallReason`].
-pub(crate) mod reason {
-    /// No approved profile is active for the image.
-    pub(crate) const NO_PROFILE: &str = "no_profile";
-    /// An operator approved the held syscall.
-    pub(crate) const ALLOWED_BY_OPERATOR: &str = "allowed_by_operator";
-    /// The audit log is required but unwritable.
-    pub(crate) const LOG_UNWRITABLE: &str = "log_unwritable";
-    /// There are no filters for the guest's architecture.
-    pub(crate) const FOREIGN_ARCH: &str = "foreign_arch";
-    /// The guest denied the syscall itself, because no profile can allow it or the exec target could not be inspected.
-    pub(crate) const REFUSED_IN_GUEST: &str = "refused_in_guest";
-    /// The guest denied the syscall because no verdict arrived in time.
-    pub(crate) const UNANSWERED: &str = "unanswered";
-    /// A process other than the VM's VMM connected.
-    pub(crate) const WRONG_PEER: &str = "wrong_peer";
-    /// No valid hello of the expected kind arrived in time.
-    pub(crate) const BAD_HELLO: &str = "bad_hello";
-    /// The boot token does not match the endpoint's.
-    pub(crate) const WRONG_TOKEN: &str = "wrong_token";
-    /// The guest sent a malformed request.
-    pub(crate) const BAD_MESSAGE: &str = "bad_message";
-    /// Events were dropped because the guest's audit log quota was exhausted.
-    pub(crate) const LOG_BUDGET: &str = "log_budget";
-}
 
 /// Makes syscall decisions for all apps on the node.
 pub(crate) struct SyscallDecider {
@@ -54,7 +29,7 @@ pub(crate) struct SyscallDecider {
 /// The reason a program may not be launched.
 pub(crate) struct LaunchError {
     /// The reason code for the audit record.
-    pub(crate) reason: &'static str,
+    pub(crate) reason: SyscallReason,
     /// A human-readable explanation.
     pub(crate) message: String,
 }
@@ -82,19 +57,19 @@ impl SyscallDecider {
     ) -> Result<LaunchPlan, LaunchError> {
         if self.is_log_unwritable() {
             let message = "the syscall supervisor's audit log is unwritable; free up disk space on the node".to_owned();
-            return Err(LaunchError { reason: reason::LOG_UNWRITABLE, message });
+            return Err(LaunchError { reason: SyscallReason::LogUnwritable, message });
         }
 
         let Some(arch) = Arch::from_audit(arch) else {
             let message = format!("unsupported guest architecture {arch:#x}; use x86-64 or aarch64");
-            return Err(LaunchError { reason: reason::FOREIGN_ARCH, message });
+            return Err(LaunchError { reason: SyscallReason::ForeignArch, message });
         };
 
         if self.record_mode || endpoint.is_recorded {
             return Ok(nova_profile::plan_for_recording(arch));
         }
 
-        let no_profile = || LaunchError { reason: reason::NO_PROFILE, message: missing_profile_message(app) };
+        let no_profile = || LaunchError { reason: SyscallReason::NoProfile, message: missing_profile_message(app) };
         let approved = self.profiles.get(app).ok_or_else(no_profile)?;
         let hold = self.approvals.hold_timeout.unwrap_or_default().as_millis();
         Ok(LaunchPlan { hold_ms: u32::try_from(hold).unwrap_or(u32::MAX), ..approved.profile.plan(arch) })
@@ -103,7 +78,7 @@ impl SyscallDecider {
     /// Decides a syscall, denying it if the required audit log is unwritable.
     pub(crate) fn decide(&self, endpoint: &Endpoint, app: &AppIdentity, call: &PendingCall) -> SyscallOutcome {
         if self.is_log_unwritable() {
-            return denial(reason::LOG_UNWRITABLE);
+            return denial(SyscallReason::LogUnwritable);
         }
         if endpoint.is_recorded { recorded(call) } else { self.evaluate(app, call) }
     }
@@ -115,14 +90,13 @@ impl SyscallDecider {
         }
         match self.profiles.get(app) {
             Some(approved) => to_outcome(&approved.profile.decide(call), Verdict::Allow, Arc::clone(&approved.sha256)),
-            None => denial(reason::NO_PROFILE),
+            None => denial(SyscallReason::NoProfile),
         }
     }
 
     /// Returns whether a denied syscall should be held for approval: the profile does not list it, but could.
     pub(crate) fn should_hold(&self, call: &PendingCall, outcome: &SyscallOutcome) -> bool {
-        let unlisted = [SyscallReason::CallNotListed, SyscallReason::ProgramNotListed];
-        let is_unlisted = unlisted.map(SyscallReason::as_str).contains(&outcome.reason);
+        let is_unlisted = matches!(outcome.reason, SyscallReason::CallNotListed | SyscallReason::ProgramNotListed);
         self.approvals.hold_timeout.is_some() && is_unlisted && nova_profile::could_allow(call)
     }
 
@@ -133,17 +107,17 @@ impl SyscallDecider {
         call: &PendingCall,
         outcome: SyscallOutcome,
     ) -> SyscallOutcome {
-        let event = AuditEvent::new("syscall", &outcome).with_call(call);
+        let event = event::with_call(outcome.to_event(SyscallKind::Syscall), call);
         if !self.approvals.wait_for_approval(app.key(), event).await {
             return outcome;
         }
 
         // The log may have become unwritable while the syscall was held.
         if self.is_log_unwritable() {
-            return denial(reason::LOG_UNWRITABLE);
+            return denial(SyscallReason::LogUnwritable);
         }
 
-        SyscallOutcome { errno: 0, verdict: Verdict::Allow, reason: reason::ALLOWED_BY_OPERATOR, ..outcome }
+        SyscallOutcome { errno: 0, verdict: Verdict::Allow, reason: SyscallReason::AllowedByOperator, ..outcome }
     }
 
     fn is_log_unwritable(&self) -> bool {
@@ -152,7 +126,7 @@ impl SyscallDecider {
 }
 
 /// Returns a denial that is not attributed to any profile.
-pub(crate) fn denial(reason: &'static str) -> SyscallOutcome {
+pub(crate) fn denial(reason: SyscallReason) -> SyscallOutcome {
     SyscallOutcome { errno: EPERM, verdict: Verdict::Deny, reason, profile: "".into() }
 }
 
@@ -162,7 +136,7 @@ fn recorded(call: &PendingCall) -> SyscallOutcome {
 
 fn to_outcome(decision: &SyscallDecision, allow_verdict: Verdict, profile: Arc<str>) -> SyscallOutcome {
     let verdict = if decision.errno == 0 { allow_verdict } else { Verdict::Deny };
-    SyscallOutcome { errno: decision.errno, verdict, reason: decision.reason.as_str(), profile }
+    SyscallOutcome { errno: decision.errno, verdict, reason: decision.reason, profile }
 }
 
 /// Explains why `app` has no profile, and how to fix that.

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::SystemTime;
 
+use nova_audit::{SyscallEvent, Verdict};
 use nova_profile::store::AppIdentity;
 use nova_proto::ids::WorkloadKey;
 
-use crate::event::{AuditEvent, Verdict};
 use crate::journal::{EventStats, Journal};
 
 /// Maximum groups per workload. When full, the least recently updated is evicted.
@@ -41,12 +41,12 @@ impl DenialTotals {
         let workload = &app.key();
         let denied = journal.filter_map_events(|stats| {
             let EventStats { event, id, count, last_seen, .. } = stats;
-            let AuditEvent { kind, call, verdict, reason, .. } = event;
-            let call = if call.is_empty() { kind } else { call };
-            let key = || (workload.clone(), call.clone(), event.program().to_owned(), reason.clone());
+            let SyscallEvent { kind, call, verdict, reason, .. } = event;
+            let call = if call.is_empty() { kind.as_str() } else { call };
+            let key = || (workload.clone(), call.to_owned(), event.program().to_owned(), reason.to_string());
             let app = || app.with_image(stats.image.clone());
             let total = || DenialTotal { app: app(), last_seen: *last_seen, id: id.clone(), count: *count };
-            (verdict == Verdict::Deny.as_str()).then(|| (key(), total()))
+            (*verdict == Verdict::Deny).then(|| (key(), total()))
         });
 
         for (key, added) in denied {

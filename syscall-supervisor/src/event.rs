@@ -1,33 +1,13 @@
-//! The audit representation of a syscall and its outcome. [`AuditEvent::to_call`] reconstructs the syscall for replay.
+//! The audit representation of a syscall and its outcome. [`to_call`] reconstructs the syscall for replay.
 
 use std::sync::Arc;
 
-use nova_profile::{Arch, Program};
+use nova_audit::{Interpreter, SyscallEvent, SyscallKind, SyscallReason, Verdict};
+use nova_profile::Arch;
 use nova_proto::syscalls::{ExecFile, ExecTarget, PendingCall, truncate_arguments};
-use serde::{Deserialize, Serialize};
 
 /// Maximum total bytes of `execve` arguments kept in a record.
 const MAX_ARGUMENT_BYTES: usize = 2048;
-
-/// The outcome of a syscall.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum Verdict {
-    Allow,
-    Deny,
-    /// Allowed only because the node or the pod is in record mode.
-    Recorded,
-}
-
-impl Verdict {
-    /// Returns the label used in audit records and metrics.
-    pub(crate) fn as_str(self) -> &'static str {
-        match self {
-            Self::Allow => "allow",
-            Self::Deny => "deny",
-            Self::Recorded => "recorded",
-        }
-    }
-}
 
 /// A verdict together with its reason and the profile that produced it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -35,106 +15,70 @@ pub(crate) struct SyscallOutcome {
     /// The errno to return, or 0 to let the syscall continue.
     pub(crate) errno: u16,
     pub(crate) verdict: Verdict,
-    pub(crate) reason: &'static str,
+    pub(crate) reason: SyscallReason,
     /// Hash of the deciding profile, or empty if there was none.
     pub(crate) profile: Arc<str>,
 }
 
-/// The syscall-specific fields of an audit record.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct AuditEvent {
-    /// `syscall`, `start`, `connection` or `dropped`.
-    pub(crate) kind: String,
-    /// Hash of the deciding profile.
-    pub(crate) profile: String,
-    /// The syscall name.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub(crate) call: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    number: Option<u32>,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    arch: String,
-    /// The argument registers. Omitted for exec calls, where they are only pointers.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    registers: Option<[u64; 6]>,
-    /// Path of the program to be executed.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    program: Option<String>,
-    /// SHA-256 of the program, or empty if it could not be read.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    sha256: String,
-    /// The interpreters named by the program's chain of `#!` lines.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    interpreters: Vec<Program>,
-    /// The ELF loader that the kernel runs for the last executable in the chain.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    loader: String,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    arguments: Vec<String>,
-    pub(crate) verdict: String,
-    pub(crate) reason: String,
-    /// Whether the decision relied on the app's memory, which another thread may have changed since.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    advisory: bool,
-}
-
-impl AuditEvent {
-    pub(crate) fn new(kind: &str, outcome: &SyscallOutcome) -> Self {
-        Self {
-            kind: kind.to_owned(),
-            profile: outcome.profile.to_string(),
-            verdict: outcome.verdict.as_str().to_owned(),
-            reason: outcome.reason.to_owned(),
-            ..Self::default()
+impl SyscallOutcome {
+    /// Returns an event with this outcome, and without a syscall.
+    pub(crate) fn to_event(&self, kind: SyscallKind) -> SyscallEvent {
+        SyscallEvent {
+            kind: kind.into(),
+            profile: self.profile.to_string(),
+            verdict: self.verdict.into(),
+            reason: self.reason.into(),
+            ..SyscallEvent::default()
         }
     }
+}
 
-    /// Adds the syscall's name, number and architecture.
-    pub(crate) fn with_syscall(self, arch: u32, number: u32) -> Self {
-        Self { call: syscall_name(arch, number), number: Some(number), arch: arch_name(arch), ..self }
+/// Adds the syscall's name, number and architecture.
+pub(crate) fn with_syscall(event: SyscallEvent, arch: u32, number: u32) -> SyscallEvent {
+    SyscallEvent { call: syscall_name(arch, number), number: Some(number), arch: arch_name(arch), ..event }
+}
+
+/// Adds all details of `call`.
+pub(crate) fn with_call(event: SyscallEvent, call: &PendingCall) -> SyscallEvent {
+    let mut event = with_syscall(event, call.arch, call.number);
+    let Some(ExecTarget { files, arguments, loader }) = &call.exec else {
+        return SyscallEvent { registers: Some(call.registers), ..event };
+    };
+
+    if let Some((program, interpreters)) = files.split_first() {
+        event.program = Some(escape(&program.path));
+        event.sha256 = format_hash(program);
+        event.interpreters = interpreters.iter().map(to_interpreter).collect();
     }
 
-    /// Adds all details of `call`.
-    pub(crate) fn with_call(self, call: &PendingCall) -> Self {
-        let event = self.with_syscall(call.arch, call.number);
-        let Some(ExecTarget { files, arguments, loader }) = &call.exec else {
-            return Self { registers: Some(call.registers), ..event };
-        };
+    SyscallEvent { loader: escape(loader), arguments: format_arguments(arguments), advisory: true, ..event }
+}
 
-        let mut files = files.iter().map(to_program);
-        let (program, sha256) = files.next().map(|first| (first.path, first.sha256)).unzip();
-        let sha256 = sha256.unwrap_or_default();
-        let interpreters = files.collect();
-        let loader = escape(loader);
-        let arguments = format_arguments(arguments);
-        Self { program, sha256, interpreters, loader, arguments, advisory: true, ..event }
-    }
+/// Reconstructs the syscall, or returns `None` if the event does not describe one.
+pub(crate) fn to_call(event: &SyscallEvent) -> Option<PendingCall> {
+    let arch = arch_number(&event.arch)?;
+    let number = event.number?;
+    let registers = event.registers.unwrap_or_default();
+    let exec = if event.advisory { Some(to_exec_target(event)) } else { None };
+    Some(PendingCall { id: 0, thread: 0, arch, number, registers, exec })
+}
 
-    /// Returns the path of the program to be executed, or an empty string.
-    pub(crate) fn program(&self) -> &str {
-        self.program.as_deref().unwrap_or_default()
-    }
-
-    /// Reconstructs the syscall, or returns `None` if the event does not describe one.
-    pub(crate) fn to_call(&self) -> Option<PendingCall> {
-        let arch = arch_number(&self.arch)?;
-        let first = self.program.iter().map(|program| to_exec_file(program, &self.sha256));
-        let files = first.chain(self.interpreters.iter().map(|program| to_exec_file(&program.path, &program.sha256)));
-        let exec = || ExecTarget {
-            files: files.collect(),
-            arguments: self.arguments.iter().map(|argument| unescape(argument)).collect(),
-            loader: unescape(&self.loader),
-        };
-
-        let number = self.number?;
-        let registers = self.registers.unwrap_or_default();
-        Some(PendingCall { id: 0, thread: 0, arch, number, registers, exec: self.advisory.then(exec) })
+fn to_exec_target(event: &SyscallEvent) -> ExecTarget {
+    let program = event.program.iter().map(|path| to_exec_file(path, &event.sha256));
+    let interpreters = event.interpreters.iter().map(|file| to_exec_file(&file.path, &file.sha256));
+    ExecTarget {
+        files: program.chain(interpreters).collect(),
+        arguments: event.arguments.iter().map(|argument| unescape(argument)).collect(),
+        loader: unescape(&event.loader),
     }
 }
 
-fn to_program(file: &ExecFile) -> Program {
-    Program { path: escape(&file.path), sha256: file.sha256.map(hex::encode).unwrap_or_default() }
+fn to_interpreter(file: &ExecFile) -> Interpreter {
+    Interpreter { path: escape(&file.path), sha256: format_hash(file) }
+}
+
+fn format_hash(file: &ExecFile) -> String {
+    file.sha256.map(hex::encode).unwrap_or_default()
 }
 
 fn to_exec_file(path: &str, sha256: &str) -> ExecFile {
@@ -208,13 +152,13 @@ mod tests {
     use super::*;
 
     fn outcome() -> SyscallOutcome {
-        SyscallOutcome { errno: 1, verdict: Verdict::Deny, reason: "no_profile", profile: "".into() }
+        SyscallOutcome { errno: 1, verdict: Verdict::Deny, reason: SyscallReason::NoProfile, profile: "".into() }
     }
 
     fn round_trip(call: &PendingCall) -> Option<PendingCall> {
-        let line = serde_json::to_string(&AuditEvent::new("syscall", &outcome()).with_call(call)).unwrap();
+        let line = serde_json::to_string(&with_call(outcome().to_event(SyscallKind::Syscall), call)).unwrap();
         assert!(line.chars().all(nova_profile::is_printable_char), "{line:?}");
-        serde_json::from_str::<AuditEvent>(&line).unwrap().to_call()
+        to_call(&serde_json::from_str(&line).unwrap())
     }
 
     #[test]
@@ -231,12 +175,28 @@ mod tests {
         }
     }
 
+    /// Covers the fields that are too rare for the integration tests.
+    #[test]
+    fn schema_lists_every_event_field() {
+        let schema: serde_json::Value = serde_json::from_str(include_str!("../../docs/audit.schema.json")).unwrap();
+        let file = ExecFile { path: b"/a".to_vec(), sha256: Some([7; 32]) };
+        let exec = ExecTarget { files: vec![file; 2], arguments: vec![b"-c".to_vec()], loader: b"/ld.so".to_vec() };
+
+        for exec in [None, Some(exec)] {
+            let call = PendingCall { id: 0, thread: 0, arch: 1, number: 59, registers: [0; 6], exec };
+            let event = serde_json::json!(with_call(outcome().to_event(SyscallKind::Syscall), &call));
+            for name in event.as_object().unwrap().keys() {
+                assert!(schema["$defs"]["syscall"]["properties"][name].is_object(), "{name}");
+            }
+        }
+    }
+
     #[test]
     fn truncates_long_arguments() {
         let arguments = vec![vec![b'x'; 5000], vec![b'y'; 100]];
         let exec = ExecTarget { arguments, ..ExecTarget::default() };
         let call = PendingCall { id: 0, thread: 0, arch: 1, number: 59, registers: [0; 6], exec: Some(exec) };
-        let event = AuditEvent::new("syscall", &outcome()).with_call(&call);
+        let event = with_call(outcome().to_event(SyscallKind::Syscall), &call);
         assert_eq!(event.arguments, ["x".repeat(MAX_ARGUMENT_BYTES - 103) + "...", "y".repeat(100)]);
     }
 }

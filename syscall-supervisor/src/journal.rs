@@ -10,16 +10,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
+use nova_audit::{SyscallEvent, SyscallKind, SyscallReason, SyscallRecord, Verdict};
 use nova_daemon::audit::{AuditLog, RecordBuffer};
 use nova_daemon::token_bucket::TokenBucket;
 use nova_profile::store::AppIdentity;
 use nova_proto::ids::ImageDigest;
 use nova_proto::syscalls::PendingCall;
-use serde::Serialize;
 
-use crate::decider::{denial, reason};
+use crate::decider::denial;
 use crate::endpoints::Endpoint;
-use crate::event::{self, AuditEvent, SyscallOutcome, Verdict};
+use crate::event::{self, SyscallOutcome};
 
 /// Each distinct event is written at most once per interval, with a repeat count.
 const DEDUP_INTERVAL: Duration = Duration::from_secs(60);
@@ -40,7 +40,7 @@ static EXEC_HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 /// The deduplication key of an event.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct EventKey {
-    pub(crate) kind: &'static str,
+    pub(crate) kind: SyscallKind,
     /// The image of the calling container. Defaults to the endpoint's.
     pub(crate) image: Option<ImageDigest>,
     /// The syscall's architecture and number.
@@ -56,7 +56,7 @@ pub(crate) struct EventKey {
 
 impl EventKey {
     /// Creates a key for an event that is not tied to a syscall.
-    pub(crate) fn new(kind: &'static str, outcome: SyscallOutcome) -> Self {
+    pub(crate) fn new(kind: SyscallKind, outcome: SyscallOutcome) -> Self {
         Self { kind, image: None, call: (0, 0), registers: Vec::new(), program: None, exec_hash: None, outcome }
     }
 
@@ -64,7 +64,7 @@ impl EventKey {
     pub(crate) fn for_call(call: &PendingCall, outcome: SyscallOutcome) -> Self {
         let program = call.exec.as_ref().and_then(|exec| exec.files.first());
         Self {
-            kind: "syscall",
+            kind: SyscallKind::Syscall,
             image: None,
             call: (call.arch, call.number),
             registers: event::significant_args(call),
@@ -77,7 +77,7 @@ impl EventKey {
 
 /// An event and its occurrence count.
 pub(crate) struct EventStats {
-    pub(crate) event: AuditEvent,
+    pub(crate) event: SyscallEvent,
     /// See [`EventKey::image`].
     pub(crate) image: Option<ImageDigest>,
     /// ID of the latest audit record, or empty if none has been written.
@@ -121,20 +121,6 @@ struct LogQuota {
     summarized_at: Option<Instant>,
 }
 
-#[derive(Serialize)]
-struct AuditRecord<'a> {
-    time: String,
-    id: &'a str,
-    node: &'a str,
-    #[serde(flatten)]
-    app: &'a AppIdentity,
-    pod_uid: &'a str,
-    generation: u64,
-    #[serde(flatten)]
-    event: &'a AuditEvent,
-    count: u64,
-}
-
 impl Journal {
     /// Creates a journal in which allowed and denied syscalls each have a quota of `bytes_per_hour`.
     pub(crate) fn new(log: &AuditLog, node: &str, endpoint: &Endpoint, bytes_per_hour: u64) -> Self {
@@ -148,7 +134,7 @@ impl Journal {
     }
 
     /// Records `count` occurrences of an event. On return they are either queued for writing or counted.
-    pub(crate) fn record(&self, key: EventKey, count: u64, build_event: impl FnOnce(AuditEvent) -> AuditEvent) {
+    pub(crate) fn record(&self, key: EventKey, count: u64, build_event: impl FnOnce(SyscallEvent) -> SyscallEvent) {
         let mut state = self.lock();
         if !state.recent.contains_key(&key) && state.recent.len() >= MAX_TRACKED_EVENTS {
             self.evict_oldest(&mut state);
@@ -157,7 +143,7 @@ impl Journal {
         let State { buffer, recent, quotas, .. } = &mut *state;
         let entry = recent.entry(key).or_insert_with_key(|key| EventStats {
             image: key.image.clone(),
-            ..EventStats::new(build_event(AuditEvent::new(key.kind, &key.outcome)))
+            ..EventStats::new(build_event(key.outcome.to_event(key.kind)))
         });
 
         entry.count = entry.count.saturating_add(count);
@@ -195,8 +181,8 @@ impl Journal {
         for (verdict, quota) in [(Verdict::Allow, &mut quotas.allowed), (Verdict::Deny, &mut quotas.denied)] {
             let is_summary_due = is_final || quota.summarized_at.is_none_or(|at| at.elapsed() >= SUMMARY_INTERVAL);
             if quota.dropped > 0 && is_summary_due {
-                let outcome = SyscallOutcome { verdict, ..denial(reason::LOG_BUDGET) };
-                let mut summary = EventStats::new(AuditEvent::new("dropped", &outcome));
+                let outcome = SyscallOutcome { verdict, ..denial(SyscallReason::LogBudget) };
+                let mut summary = EventStats::new(outcome.to_event(SyscallKind::Dropped));
                 summary.unwritten = std::mem::take(&mut quota.dropped);
                 quota.summarized_at = Some(Instant::now());
                 self.append(buffer, &mut summary);
@@ -218,7 +204,7 @@ impl Journal {
 
     /// Writes a record with the outstanding count, or counts it as dropped if the quota is exhausted.
     fn write(&self, buffer: &mut RecordBuffer, stats: &mut EventStats, quotas: &mut LogQuotas) {
-        let is_denial = stats.event.verdict == Verdict::Deny.as_str();
+        let is_denial = stats.event.verdict == Verdict::Deny;
         let quota = if is_denial { &mut quotas.denied } else { &mut quotas.allowed };
         if quota.bytes.time_to_refill() < QUOTA_WINDOW {
             let len = self.append(buffer, stats);
@@ -236,14 +222,17 @@ impl Journal {
         stats.written_at = Some(Instant::now());
         stats.id = format!("{:x}-{:x}", *ID_PREFIX, NEXT_ID.fetch_add(1, Ordering::Relaxed));
 
-        let record = AuditRecord {
+        let AppIdentity { tenant, workload, image } = self.endpoint.app.with_image(stats.image.clone());
+        let record = SyscallRecord {
             time: humantime::format_rfc3339_micros(SystemTime::now()).to_string(),
-            id: &stats.id,
-            node: &self.node,
-            app: &self.endpoint.app.with_image(stats.image.clone()),
-            pod_uid: self.endpoint.pod_uid.as_str(),
+            id: stats.id.clone(),
+            node: self.node.clone(),
+            tenant: tenant.into(),
+            workload: workload.into(),
+            image: image.map(|image| image.to_string()).unwrap_or_default(),
+            pod_uid: self.endpoint.pod_uid.to_string(),
             generation: self.endpoint.generation,
-            event: &stats.event,
+            event: stats.event.clone(),
             count,
         };
 
@@ -291,7 +280,7 @@ impl Drop for Journal {
 }
 
 impl EventStats {
-    fn new(event: AuditEvent) -> Self {
+    fn new(event: SyscallEvent) -> Self {
         Self {
             event,
             image: None,
@@ -349,7 +338,7 @@ pub(crate) mod tests {
     }
 
     fn syscall_key(number: u32) -> EventKey {
-        EventKey { call: (1, number), ..EventKey::new("syscall", denial(reason::NO_PROFILE)) }
+        EventKey { call: (1, number), ..EventKey::new(SyscallKind::Syscall, denial(SyscallReason::NoProfile)) }
     }
 
     #[test]
@@ -368,7 +357,9 @@ pub(crate) mod tests {
     fn distinguishes_execs_by_arguments() {
         let record = |journal: &Journal, argument: &str| {
             let call = exec_call(argument);
-            journal.record(EventKey::for_call(&call, denial(reason::NO_PROFILE)), 1, |event| event.with_call(&call));
+            journal.record(EventKey::for_call(&call, denial(SyscallReason::NoProfile)), 1, |event| {
+                event::with_call(event, &call)
+            });
         };
 
         let (_, records) =

@@ -10,13 +10,14 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use nova_audit::{SyscallEvent, SyscallKind, SyscallReason};
 use nova_profile::store::AppIdentity;
 use nova_proto::syscalls::{ExecTarget, PendingCall};
 use serde::Serialize;
 
-use crate::decider::{denial, reason};
+use crate::decider::denial;
 use crate::endpoints::Endpoint;
-use crate::event::{AuditEvent, SyscallOutcome};
+use crate::event::{self, SyscallOutcome};
 use crate::journal::EventKey;
 
 /// Several times what the largest valid profile needs. Also bounds the memory used for deduplication.
@@ -40,7 +41,7 @@ struct Line<'a> {
     #[serde(flatten)]
     app: &'a AppIdentity,
     #[serde(flatten)]
-    event: &'a AuditEvent,
+    event: &'a SyscallEvent,
     count: u64,
 }
 
@@ -69,19 +70,19 @@ impl Recording {
 
         if state.len >= MAX_FILE_BYTES {
             drop(state);
-            return self.mark_incomplete(reason::LOG_BUDGET);
+            return self.mark_incomplete(SyscallReason::LogBudget);
         }
 
-        state.append(&self.app, &AuditEvent::new("syscall", outcome).with_call(&call))?;
+        state.append(&self.app, &event::with_call(outcome.to_event(SyscallKind::Syscall), &call))?;
         state.written.insert(key);
         Ok(())
     }
 
     /// Notes, once, that syscalls are missing.
-    pub(crate) fn mark_incomplete(&self, reason: &'static str) -> io::Result<()> {
+    pub(crate) fn mark_incomplete(&self, reason: SyscallReason) -> io::Result<()> {
         let mut state = self.lock();
         if !state.is_marked_incomplete {
-            state.append(&self.app, &AuditEvent::new("dropped", &denial(reason)))?;
+            state.append(&self.app, &denial(reason).to_event(SyscallKind::Dropped))?;
             state.is_marked_incomplete = true;
         }
         Ok(())
@@ -94,7 +95,7 @@ impl Recording {
 }
 
 impl State {
-    fn append(&mut self, app: &AppIdentity, event: &AuditEvent) -> io::Result<()> {
+    fn append(&mut self, app: &AppIdentity, event: &SyscallEvent) -> io::Result<()> {
         let mut line = serde_json::to_vec(&Line { app, event, count: 1 })?;
         line.push(b'\n');
         // A partial line would corrupt the next one.
@@ -117,7 +118,7 @@ mod tests {
 
         for number in [1, 2, 3] {
             let call = PendingCall { id: 1, thread: 1, arch: 1, number, registers: [0; 6], exec: None };
-            recording.add(&call, &denial(reason::NO_PROFILE)).unwrap();
+            recording.add(&call, &denial(SyscallReason::NoProfile)).unwrap();
         }
 
         let text = std::fs::read_to_string(dir.path().join("pod.jsonl")).unwrap();

@@ -68,7 +68,7 @@ fn waiting_row(HeldCall { id, since, workload, tenant, event }: HeldCall) -> [St
         format!("{workload}.{tenant}"),
         event.call.clone(),
         event.program().to_owned(),
-        event.reason,
+        event.reason.to_string(),
     ]
 }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use nova_audit::Reason;
 use serde::{Deserialize, Serialize};
 
 use crate::input::FilteredContent;
@@ -113,5 +114,28 @@ impl DecisionReason {
     /// Parses a reason code, accepting only those that an engine may return.
     pub(crate) fn from_engine(code: &str) -> Option<Self> {
         code.parse().ok().filter(|reason| *reason != Self::EngineError)
+    }
+}
+
+impl From<DecisionReason> for Reason {
+    fn from(reason: DecisionReason) -> Self {
+        match reason {
+            DecisionReason::Rule => Self::Rule,
+            DecisionReason::Connect => Self::Connect,
+            DecisionReason::WouldDeny => Self::WouldDeny,
+            DecisionReason::NoGrant => Self::NoGrant,
+            DecisionReason::Ceiling => Self::Ceiling,
+            DecisionReason::L7Mismatch => Self::L7Mismatch,
+            DecisionReason::EscapedSlash => Self::EscapedSlash,
+            DecisionReason::EscapedPercent => Self::EscapedPercent,
+            DecisionReason::EmptySegment => Self::EmptySegment,
+            DecisionReason::BadPath => Self::BadPath,
+            DecisionReason::NeedsOpaqueGrant => Self::NeedsOpaqueGrant,
+            DecisionReason::NeedsMcpMessage => Self::NeedsMcpMessage,
+            DecisionReason::McpMismatch => Self::McpMismatch,
+            DecisionReason::AppCredential => Self::AppCredential,
+            DecisionReason::GetBody => Self::GetBody,
+            DecisionReason::EngineError => Self::EngineError,
+        }
     }
 }

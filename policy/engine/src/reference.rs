@@ -5,12 +5,13 @@
 
 use std::net::IpAddr;
 
+use nova_audit::{Direction, Phase};
 use nova_model::host::{Host, HostKind};
 
 use crate::condition::{self, ConditionScope, RuleEntry, all_hold};
 use crate::data::{AUDIT_RULE, CalleePort, Egress, ExternalPeers, IngressPort, NodeData};
 use crate::decision::{Decision, DecisionReason};
-use crate::input::{Direction, Input, McpMessage, Phase, is_local_ca};
+use crate::input::{Input, McpMessage, is_local_ca};
 use crate::path::Ambiguity;
 
 /// Returns the rules that decide for the input's source and destination pair, in rank order.

@@ -1,5 +1,6 @@
 //! Decides syscalls that are blocked on a seccomp notification in a guest.
 
+use nova_audit::SyscallReason;
 use nova_proto::syscalls::never::{self, ENOSYS, EPERM};
 use nova_proto::syscalls::{ExecFile, ExecTarget, PendingCall};
 
@@ -20,37 +21,6 @@ pub struct SyscallDecision {
     pub errno: u16,
     /// Reason code for logs and metrics.
     pub reason: SyscallReason,
-}
-
-/// The closed set of reasons for allowing or denying a syscall.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr, strum::VariantNames)]
-#[strum(serialize_all = "snake_case")]
-pub enum SyscallReason {
-    /// The profile allows the syscall.
-    Listed,
-    /// The app is being recorded.
-    Recorded,
-    /// The profile does not list the syscall, or not with these arguments.
-    CallNotListed,
-    /// The profile does not list the program or one of its interpreters with this path and hash.
-    ProgramNotListed,
-    /// The exec target has no file on disk: it is in memory, deleted or missing.
-    NoBackingFile,
-    /// The exec target could not be read or was not reported.
-    Unreadable,
-    /// The syscall is denied regardless of the profile.
-    NeverAllowed,
-    /// The profile is for another architecture, or the syscall uses a non-native ABI.
-    ForeignArch,
-    /// This build has no name for the syscall, so no profile can list it.
-    UnknownCall,
-}
-
-impl SyscallReason {
-    /// Returns the label used in logs and metrics.
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
 }
 
 impl SyscallDecision {

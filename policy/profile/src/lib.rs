@@ -40,7 +40,7 @@ use serde::{Deserialize, Serialize};
 pub use approval::{Approval, approve};
 pub use arch::Arch;
 pub use change::{Change, ChangeKind, Role, compare};
-pub use decide::{SyscallDecision, SyscallReason, could_allow, decide_while_recording};
+pub use decide::{SyscallDecision, could_allow, decide_while_recording};
 pub use error::ProfileError;
 pub use filter::{
     filter_for_brokered_file_server, filter_for_file_server, filter_for_image_tool, filter_for_special_files,
@@ -48,7 +48,7 @@ pub use filter::{
 };
 pub use formats::{ImportedSeccomp, export_kubernetes, export_oci, export_spo, import};
 pub use printable::is_printable_char;
-pub use propose::{OUTAGE_REASONS, Proposal, ProposalOptions, propose};
+pub use propose::{Proposal, ProposalOptions, propose};
 pub use seccomp::{Action, Condition, DefaultAction, Operator, Rule, Seccomp};
 pub use signed::{ApproverKeys, VerifiedProfile, sign, sign_without_approvals, verify};
 pub use tables::{is_always_denied, is_baseline, significant_args};

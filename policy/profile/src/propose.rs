@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use nova_audit::{Interpreter, SyscallEvent, SyscallKind, SyscallReason, SyscallRecord};
 use nova_proto::ids::{ImageDigest, TenantId, WorkloadId};
 use nova_proto::syscalls::{MAX_PATHS, never};
-use serde::Deserialize;
 
 use super::arch::Arch;
 use super::change::is_writable;
@@ -14,12 +14,6 @@ use super::error::ProfileError;
 use super::seccomp::{Condition, Operator, SYSCALL_ARG_COUNT, Seccomp};
 use super::tables::{BASELINE_SYSCALLS, LIBRARY_DIRS, significant_args};
 use super::{NovaExtension, Profile, Program, VERSION, check};
-
-/// Kind of the audit record that counts dropped records.
-const DROPPED_KIND: &str = "dropped";
-
-/// Reasons that indicate a node failure rather than app behaviour.
-pub const OUTAGE_REASONS: [&str; 2] = ["unanswered", "log_unwritable"];
 
 /// Selects the audit records to build a profile from.
 #[derive(Debug, Clone)]
@@ -45,52 +39,17 @@ pub struct Proposal {
     pub warnings: Vec<String>,
 }
 
-/// The audit record fields needed for a proposal.
-#[derive(Deserialize)]
-struct SyscallRecord {
-    kind: String,
-    workload: String,
-    tenant: String,
-    #[serde(default)]
-    image: String,
-    #[serde(default)]
-    arch: String,
-    #[serde(default)]
-    number: u32,
-    reason: String,
-    #[serde(default)]
-    count: u64,
-    #[serde(default)]
-    registers: Vec<u64>,
-    #[serde(default)]
-    program: String,
-    #[serde(default)]
-    sha256: String,
-    /// A script's interpreters, in the order that the kernel loads them.
-    #[serde(default)]
-    interpreters: Vec<Program>,
-    /// The dynamic loader of the last executable in the chain.
-    #[serde(default)]
-    loader: String,
-}
-
 /// Proposes a profile that allows the workload's recorded and denied syscalls in `log`.
 ///
-/// Records of other kinds, and those with one of the [`OUTAGE_REASONS`], are ignored.
+/// Records of other kinds, and those of an [outage](SyscallReason::is_outage), are ignored.
 ///
 /// # Errors
 /// Fails if the log has no syscalls for the workload, or has them for more than one tenant or image.
 pub fn propose(log: &str, options: ProposalOptions) -> Result<Proposal, ProfileError> {
     let ProposalOptions { tenant, workload, image, from } = options;
     let records = log.lines().filter_map(|line| serde_json::from_str::<SyscallRecord>(line).ok());
+    let mut records: Vec<_> = records.filter(|record| is_relevant(record, &workload)).collect();
 
-    let is_relevant = |record: &SyscallRecord| {
-        ["syscall", DROPPED_KIND].contains(&record.kind.as_str())
-            && record.workload == workload.as_str()
-            && !OUTAGE_REASONS.contains(&record.reason.as_str())
-    };
-
-    let mut records: Vec<SyscallRecord> = records.filter(is_relevant).collect();
     let tenant = tenant.or_else(|| from.as_ref().map(|from| from.tenant.clone()));
     records.retain(|record| tenant.as_ref().is_none_or(|tenant| record.tenant == tenant.as_str()));
     check_single_tenant(&records, &workload)?;
@@ -102,7 +61,8 @@ pub fn propose(log: &str, options: ProposalOptions) -> Result<Proposal, ProfileE
 
     // In recording mode, an endpoint does not have to declare its image.
     records.retain(|record| record.image.is_empty() || record.image == image.as_str());
-    let (gaps, records): (Vec<_>, Vec<_>) = records.into_iter().partition(|record| record.kind == DROPPED_KIND);
+    let (gaps, records): (Vec<_>, Vec<_>) =
+        records.into_iter().partition(|record| record.event.kind == SyscallKind::Dropped);
     let Some(first) = records.first() else {
         let remedy = "record it first, or correct --tenant, --workload and --image";
         let message = format!("the log has no syscalls of {workload} with image {image}: {remedy}");
@@ -130,7 +90,7 @@ pub fn propose(log: &str, options: ProposalOptions) -> Result<Proposal, ProfileE
     };
 
     let mut skipped = BTreeSet::from_iter(dropped_records_warning(&gaps));
-    skipped.extend(records.iter().filter_map(|record| allow_record(&mut profile, record).err()));
+    skipped.extend(records.iter().filter_map(|record| allow_record(&mut profile, &record.event).err()));
 
     if is_unlimited {
         profile.nova.execute.clear();
@@ -140,6 +100,12 @@ pub fn propose(log: &str, options: ProposalOptions) -> Result<Proposal, ProfileE
     check::check(&profile)?;
     let warnings = profile.nova.execute.iter().filter_map(|path| directory_warning(&profile.nova, path)).collect();
     Ok(Proposal { profile, skipped, warnings })
+}
+
+fn is_relevant(record: &SyscallRecord, workload: &WorkloadId) -> bool {
+    matches!(record.event.kind.known(), Some(SyscallKind::Syscall | SyscallKind::Dropped))
+        && record.workload == workload.as_str()
+        && !record.event.reason.known().is_some_and(SyscallReason::is_outage)
 }
 
 /// Describes the side effects of an entry of `execute` that is known to be a directory.
@@ -206,11 +172,14 @@ fn with_baseline(mut profile: Profile) -> Profile {
 }
 
 /// Extends the profile to allow the recorded syscall, or returns the reason that it cannot.
-fn allow_record(profile: &mut Profile, record: &SyscallRecord) -> Result<(), String> {
-    let unknown_syscall = || format!("unknown syscall {} on {}", record.number, record.arch);
-    let (arch, name) = known_name(record).ok_or_else(unknown_syscall)?;
-    let registers = <[u64; SYSCALL_ARG_COUNT]>::try_from(record.registers.as_slice()).ok();
-    if never::denial_errno(arch.audit_arch(), record.number, &registers.unwrap_or_default()).is_some() {
+fn allow_record(profile: &mut Profile, record: &SyscallEvent) -> Result<(), String> {
+    let number = record.number.unwrap_or_default();
+    let Some((arch, name)) = known_name(&record.arch, number) else {
+        return Err(format!("unknown syscall {number} on {}", record.arch));
+    };
+
+    let registers = record.registers;
+    if never::denial_errno(arch.audit_arch(), number, &registers.unwrap_or_default()).is_some() {
         return Err(format!("{name}, which is always denied"));
     }
     if !profile.seccomp.architectures.contains(&arch) {
@@ -227,7 +196,7 @@ fn allow_record(profile: &mut Profile, record: &SyscallRecord) -> Result<(), Str
     }
 
     for registers in equivalent_args(name, registers.unwrap_or_default()) {
-        if !profile.seccomp.allows(arch, record.number, &registers) {
+        if !profile.seccomp.allows(arch, number, &registers) {
             profile.seccomp.add(name, significant_conditions(name, &registers));
         }
     }
@@ -247,21 +216,25 @@ fn equivalent_args(name: &str, registers: [u64; SYSCALL_ARG_COUNT]) -> Vec<[u64;
     [0, default].map(|protocol| [family, kind, protocol, 0, 0, 0]).to_vec()
 }
 
-fn known_name(record: &SyscallRecord) -> Option<(Arch, &'static str)> {
-    let arch = Arch::ALL.into_iter().find(|arch| arch.as_str() == record.arch)?;
-    Some((arch, arch.known_name(record.number)?))
+fn known_name(arch_name: &str, number: u32) -> Option<(Arch, &'static str)> {
+    let arch = Arch::ALL.into_iter().find(|arch| arch.as_str() == arch_name)?;
+    Some((arch, arch.known_name(number)?))
 }
 
 /// Rejects escaped paths. The log escapes characters that profiles forbid, so such a path does not name the real file.
-fn check_paths_unescaped(record: &SyscallRecord) -> Result<(), String> {
-    let mut paths = record.interpreters.iter().map(|program| &program.path).chain([&record.program, &record.loader]);
+fn check_paths_unescaped(record: &SyscallEvent) -> Result<(), String> {
+    let interpreters = record.interpreters.iter().map(|interpreter| interpreter.path.as_str());
+    let mut paths = interpreters.chain([record.program(), &record.loader]);
     let escaped = paths.find(|path| path.contains('\\'));
     escaped.map_or(Ok(()), |path| Err(format!("exec of {path}: rename the file using only printable characters")))
 }
 
-fn add_programs(nova: &mut NovaExtension, record: &SyscallRecord) -> Result<(), String> {
-    let first = Program { path: record.program.clone(), sha256: record.sha256.clone() };
-    let programs: Vec<Program> = std::iter::once(first).chain(record.interpreters.iter().cloned()).collect();
+fn add_programs(nova: &mut NovaExtension, record: &SyscallEvent) -> Result<(), String> {
+    let mut programs = vec![Program { path: record.program().to_owned(), sha256: record.sha256.clone() }];
+    for Interpreter { path, sha256 } in &record.interpreters {
+        programs.push(Program { path: path.clone(), sha256: sha256.clone() });
+    }
+
     if programs.iter().any(|program| program.path.is_empty()) {
         return Err("exec without a backing file: in memory, deleted or not found".to_owned());
     }

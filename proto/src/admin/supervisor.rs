@@ -317,6 +317,9 @@ pub struct ReplayView {
     pub decision_id: String,
     pub time: String,
     pub recorded: DecisionView,
+    /// The recorded reason, explained in sentences. Empty in the response of an older supervisor.
+    #[serde(default)]
+    pub cause: String,
     pub input: Value,
     /// The decision under the original revision. `None` if the node no longer has it; see `notes`.
     pub then: Option<ExplanationView>,

@@ -145,7 +145,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for CountedIo<S> {
         if let Some(flood) = this.flood_signal.get() {
             return match this.peer {
                 PeerRole::Client => Poll::Pending,
-                PeerRole::Server => Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, flood.as_str()))),
+                PeerRole::Server => {
+                    Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, flood.detail().as_str())))
+                }
             };
         }
 

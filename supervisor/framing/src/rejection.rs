@@ -1,12 +1,12 @@
 //! The closed set of validator rejection reasons. Each name is a metric label and an audit reason.
 
-use strum::{FromRepr, IntoStaticStr, VariantArray};
+use nova_audit::DetailCode;
+use strum::{FromRepr, VariantArray};
 
 /// The rule that a rejected HTTP message violates.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error, IntoStaticStr, FromRepr, VariantArray)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error, FromRepr, VariantArray)]
 #[error("{}", self.as_str())]
 #[repr(u8)]
-#[strum(serialize_all = "snake_case")]
 pub enum RejectReason {
     /// A line ends with a bare LF.
     BareLf = 1,
@@ -67,7 +67,6 @@ pub enum RejectReason {
     /// A response without an outstanding request.
     UnsolicitedResponse,
     /// TLS on a cleartext HTTP port.
-    #[strum(serialize = "tls_without_tls_port")]
     Tls,
     /// A PROXY protocol header, which is not accepted here.
     ProxyHeader,
@@ -78,7 +77,45 @@ pub enum RejectReason {
 impl RejectReason {
     /// Returns the label used in metrics and audit records.
     pub fn as_str(self) -> &'static str {
-        self.into()
+        self.detail().as_str()
+    }
+
+    /// Returns the detail for the audit record.
+    pub fn detail(self) -> DetailCode {
+        match self {
+            Self::BareLf => DetailCode::BareLf,
+            Self::BareCr => DetailCode::BareCr,
+            Self::ObsFold => DetailCode::ObsFold,
+            Self::SpaceBeforeColon => DetailCode::SpaceBeforeColon,
+            Self::ControlByte => DetailCode::ControlByte,
+            Self::NonAscii => DetailCode::NonAscii,
+            Self::BadHeaderName => DetailCode::BadHeaderName,
+            Self::BadRequestLine => DetailCode::BadRequestLine,
+            Self::BadTarget => DetailCode::BadTarget,
+            Self::FragmentInTarget => DetailCode::FragmentInTarget,
+            Self::BadVersion => DetailCode::BadVersion,
+            Self::BadStatusLine => DetailCode::BadStatusLine,
+            Self::HeadTooLarge => DetailCode::HeadTooLarge,
+            Self::TooManyHeaders => DetailCode::TooManyHeaders,
+            Self::HeadTimeout => DetailCode::HeadTimeout,
+            Self::DuplicateHost => DetailCode::DuplicateHost,
+            Self::MissingHost => DetailCode::MissingHost,
+            Self::BadHost => DetailCode::BadHost,
+            Self::DuplicateContentLength => DetailCode::DuplicateContentLength,
+            Self::BadContentLength => DetailCode::BadContentLength,
+            Self::LengthAndChunked => DetailCode::LengthAndChunked,
+            Self::BadTransferEncoding => DetailCode::BadTransferEncoding,
+            Self::UnexpectedBody => DetailCode::UnexpectedBody,
+            Self::BadExpect => DetailCode::BadExpect,
+            Self::BadChunk => DetailCode::BadChunk,
+            Self::BadTrailer => DetailCode::BadTrailer,
+            Self::TooManyInterim => DetailCode::TooManyInterim,
+            Self::UnsolicitedUpgrade => DetailCode::UnsolicitedUpgrade,
+            Self::UnsolicitedResponse => DetailCode::UnsolicitedResponse,
+            Self::Tls => DetailCode::TlsWithoutTlsPort,
+            Self::ProxyHeader => DetailCode::ProxyHeader,
+            Self::NotHttp => DetailCode::NotHttp,
+        }
     }
 
     /// Returns the status code sent to the client.

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use nova_audit::{Field, NetworkRecord, Verdict};
 use nova_daemon::audit;
+use nova_daemon::terminal::escape;
 use nova_engine::engine::Policy;
-use nova_engine::explain::describe_addresses;
 use nova_engine::input::Input;
 use nova_engine::method_guard;
 use nova_engine::query::{Query, QueryError};
@@ -76,10 +77,11 @@ pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView
     check_id(decision_id)?;
 
     // This node's own IDs take precedence, because a peer can claim any call ID.
-    let record = audit::find(&state.audit_file, "decision_id", decision_id)
-        .or_else(|error| audit::find(&state.audit_file, "call_id", decision_id).map_err(|_| error))?;
-    let decision_id = record["decision_id"].as_str().unwrap_or_default();
+    let record: NetworkRecord = audit::find(&state.audit_file, Field::DecisionId, decision_id)
+        .or_else(|error| audit::find(&state.audit_file, Field::CallId, decision_id).map_err(|_| error))?;
+    let decision_id = &record.decision_id;
     let recorded = view::recorded(&record);
+    let cause = escape(&record.explain());
 
     let input = Input::from_audit_record(&record).map_err(|error| {
         let message = format!("failed to replay the audit record of decision {decision_id}: {error}");
@@ -88,13 +90,14 @@ pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView
     })?;
 
     let Some(input) = input else {
-        let message = format!("decision {decision_id} ended as {} before the policy was evaluated", recorded.reason);
+        let message =
+            format!("decision {decision_id} ended as {} before the policy was evaluated. {cause}", recorded.reason);
         let remedy = "see the record's reason; there is no decision to replay";
         return Err(AdminError::new(ErrorCode::NoDecision, message, remedy));
     };
 
     let mut notes = Vec::from_iter(describe_service(&record));
-    notes.extend(describe_addresses(&record));
+    notes.extend(record.describe_addresses());
     notes.extend(describe_other_end(state, &record));
     let original = recorded_policy(state, &recorded.revision, &mut notes);
     let then = original.map(|policy| view::explanation(&policy, &input));
@@ -105,13 +108,14 @@ pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView
         notes.push("no policy is active now, so everything is denied; publish a bundle for this node".to_owned());
     }
     if let Some(original) = &then {
-        notes.extend(explain_mismatch(&original.decision, &recorded, record["detail"].as_str().unwrap_or_default()));
+        notes.extend(explain_mismatch(&original.decision, &record));
     }
 
     Ok(ReplayView {
         decision_id: decision_id.to_owned(),
-        time: record["time"].as_str().unwrap_or_default().to_owned(),
+        time: record.time.clone(),
         recorded,
+        cause,
         input: serde_json::to_value(&input).unwrap_or_default(),
         then,
         now,
@@ -120,31 +124,30 @@ pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView
 }
 
 /// Describes how the destination that the app dialed became the one that the policy evaluated.
-fn describe_service(record: &Value) -> Option<String> {
-    let [dialed, service, host] = ["dest_dialed", "dest_service", "dest_host"].map(|field| record[field].as_str());
-    Some(format!(
-        "the app dialed {}, which is Service {} and leads to {}:{}",
-        dialed?, service?, host?, record["dest_port"]
-    ))
+fn describe_service(record: &NetworkRecord) -> Option<String> {
+    let NetworkRecord { dest_dialed, dest_service, dest_host, .. } = record;
+    if dest_service.is_empty() {
+        return None;
+    }
+
+    let port = record.dest_port?;
+    Some(format!("the app dialed {dest_dialed}, which is Service {dest_service} and leads to {dest_host}:{port}"))
 }
 
 /// Points to the other record of a call between workloads: the caller's, or that of a callee that refused the call.
-fn describe_other_end(state: &AdminState, record: &Value) -> Option<String> {
-    let id = record["decision_id"].as_str()?;
-    if let Some(call_id) = record["call_id"].as_str() {
+fn describe_other_end(state: &AdminState, record: &NetworkRecord) -> Option<String> {
+    let NetworkRecord { decision_id: id, call_id, .. } = record;
+    if !call_id.is_empty() {
         return Some(format!("this is the callee's decision {id}; the caller's is {call_id}"));
     }
+    if !record.is_refused_by_callee() {
+        return None;
+    }
 
-    record["reason"].as_str().filter(|reason| reason.starts_with("callee_"))?;
-    let Ok(callee) = audit::find(&state.audit_file, "call_id", id) else {
-        return Some(format!("the callee refused the call; replay {id} on its node"));
-    };
-
-    Some(format!(
-        "the callee refused the call with {}; replay {}",
-        callee["reason"].as_str()?,
-        callee["decision_id"].as_str()?
-    ))
+    Some(match audit::find::<NetworkRecord>(&state.audit_file, Field::CallId, id) {
+        Ok(callee) => format!("the callee refused the call with {}; replay {}", callee.reason, callee.decision_id),
+        Err(_) => format!("the callee refused the call; replay {id} on its node"),
+    })
 }
 
 /// Parses the operator's input and adds this supervisor's capabilities. Rejects methods that are always denied, since
@@ -197,16 +200,17 @@ fn recorded_policy(state: &AdminState, revision: &str, notes: &mut Vec<String>) 
 
 /// Explains a mismatch between the recorded and the replayed verdict. The engine is deterministic, so a later stage
 /// must have denied the call.
-fn explain_mismatch(replayed: &DecisionView, recorded: &DecisionView, detail: &str) -> Option<String> {
-    let cause = if detail.is_empty() { recorded.reason.clone() } else { format!("{} ({detail})", recorded.reason) };
-    match (replayed.verdict.as_str(), recorded.verdict.as_str()) {
-        (policy, "deny") if policy != "deny" => {
+fn explain_mismatch(replayed: &DecisionView, record: &NetworkRecord) -> Option<String> {
+    let cause = record.reason_with_detail();
+    let is_denied = replayed.verdict == Verdict::Deny.as_str();
+    match record.verdict.known() {
+        Some(Verdict::Deny) if !is_denied => {
             Some(format!("the policy allowed the call, but it was later denied for another reason: {cause}"))
         }
-        (policy, "error") if policy != "deny" => {
+        Some(Verdict::Error) if !is_denied => {
             Some(format!("the policy allowed the call, but it later failed for another reason: {cause}"))
         }
-        ("deny", recorded) if recorded != "deny" => Some(
+        _ if is_denied && record.verdict != Verdict::Deny => Some(
             "the audit record shows an allow, but the replay denies it: report this with the bundle and the record"
                 .into(),
         ),

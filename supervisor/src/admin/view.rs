@@ -1,24 +1,24 @@
 //! Converts policy decisions and explanations to admin responses.
 
+use nova_audit::{DetailCode, NetworkRecord, Reason, Verdict};
 use nova_engine::decision::Decision;
 use nova_engine::engine::Policy;
 use nova_engine::explain::{self, Check, Forecast, RuleEvaluation};
 use nova_engine::input::Input;
 use nova_proto::admin::supervisor::{DecisionView, ExplanationView, RuleView, TestView};
-use serde_json::Value;
 
 use super::AdminState;
 use crate::authz::{CredentialDenialReason, check_credential, dry_run};
 
 pub(super) fn decision(policy: &Policy, decision: &Decision) -> DecisionView {
     let verdict = match (decision.allow, decision.would_deny) {
-        (true, false) => "allow",
-        (true, true) => "would_deny",
-        (false, _) => "deny",
+        (true, false) => Verdict::Allow,
+        (true, true) => Verdict::WouldDeny,
+        (false, _) => Verdict::Deny,
     };
     DecisionView {
         revision: policy.revision().to_owned(),
-        verdict: verdict.to_owned(),
+        verdict: verdict.as_str().to_owned(),
         reason: decision.reason.as_str().to_owned(),
         rule: decision.rule_id.to_string(),
         credential: decision.credential.to_string(),
@@ -44,7 +44,7 @@ pub(super) fn effective_decision(
         Ok(()) => (granted, None),
         Err(error) => {
             let reason = error.reason().as_str().to_owned();
-            (DecisionView { verdict: "deny".to_owned(), reason, ..granted }, Some(remedy(error)))
+            (DecisionView { verdict: Verdict::Deny.as_str().to_owned(), reason, ..granted }, Some(remedy(error)))
         }
     }
 }
@@ -60,15 +60,27 @@ pub(super) fn effective_explanation(state: &AdminState, policy: &Policy, input: 
 }
 
 /// Like [`effective_explanation`], but also considers whatever stopped the recorded attempt.
-pub(super) fn repeated(state: &AdminState, policy: &Policy, input: &Input, record: &Value) -> ExplanationView {
+pub(super) fn repeated(state: &AdminState, policy: &Policy, input: &Input, record: &NetworkRecord) -> ExplanationView {
     let explained = effective_explanation(state, policy, input);
 
     // The node's current credentials have just been checked, which supersedes the record.
-    let rechecked = ["credential_pod", "credential_missing", "credential_stale", "credential_host"];
-    let is_credential_problem = explained.decision.reason.starts_with("credential_")
-        || rechecked.iter().any(|detail| record["detail"] == *detail);
+    let is_rechecked = matches!(
+        record.detail_code(),
+        Some(
+            DetailCode::CredentialPod
+                | DetailCode::CredentialMissing
+                | DetailCode::CredentialStale
+                | DetailCode::CredentialHost
+        )
+    );
+    let is_denied_by_node = matches!(
+        explained.decision.reason.parse(),
+        Ok(Reason::CredentialNotGranted | Reason::CredentialUnavailable | Reason::EngineError)
+    );
+
     let Forecast { verdict, reason, hint, .. } = explain::forecast(policy, input, record);
-    if is_credential_problem || reason == explained.decision.reason || explained.decision.reason == "engine_error" {
+    let reason = reason.to_string();
+    if is_rechecked || is_denied_by_node || reason == explained.decision.reason {
         return explained;
     }
 
@@ -112,13 +124,12 @@ fn rule_view(evaluation: RuleEvaluation) -> RuleView {
     RuleView { rule, candidate, audit, tests: tests.into_iter().map(to_view).collect() }
 }
 
-pub(super) fn recorded(record: &Value) -> DecisionView {
-    let text = |field: &str| record[field].as_str().unwrap_or_default().to_owned();
+pub(super) fn recorded(record: &NetworkRecord) -> DecisionView {
     DecisionView {
-        revision: text("revision"),
-        verdict: text("verdict"),
-        reason: text("reason"),
-        rule: text("rule"),
-        credential: text("credential"),
+        revision: record.revision.clone(),
+        verdict: record.verdict.to_string(),
+        reason: record.reason.to_string(),
+        rule: record.rule.clone(),
+        credential: record.credential.clone(),
     }
 }

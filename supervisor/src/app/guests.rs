@@ -9,15 +9,14 @@ use std::sync::{Arc, Mutex};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use nova_audit::Reason;
+use nova_audit::{Direction, Reason, RecordKind};
 use nova_daemon::guest::{AcceptOutcome, GuestSocket, HybridListener, UnknownGuests, VsockListener};
 use nova_daemon::pressure::AcceptBackoff;
 use nova_daemon::unix::UnixListener;
-use nova_engine::input::Direction;
 use tokio::sync::mpsc;
 
 use super::task::ScopedTask;
-use crate::audit::{AuditSink, Record, RecordKind};
+use crate::audit::{AuditSink, Record};
 use crate::endpoint::{Admission, Endpoint};
 use crate::policy::active::PolicyCell;
 use crate::proxy::accept::{EgressSocket, GuestConnection, Workers};

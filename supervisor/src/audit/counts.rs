@@ -5,12 +5,11 @@ use std::fmt::Display;
 use std::ops::AddAssign;
 use std::time::Duration;
 
-use nova_audit::Reason;
+use nova_audit::{Direction, Reason, RecordKind, Verdict};
 use nova_daemon::metrics::{Buckets, DecisionLatency, Histogram, MetricsSnapshot, WorkloadCounters};
-use nova_engine::input::Direction;
 use nova_proto::ids::WorkloadKey;
 
-use super::event::{AuditEvent, RecordKind, Verdict};
+use super::event::AuditEvent;
 use crate::limits::memory;
 
 /// From a call to a local app to a slow download.

@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
 use http::{HeaderMap, request};
-use nova_audit::Reason;
-use nova_engine::input::{Direction, Input};
+use nova_audit::{Detail, DetailCode, Direction, Reason, RecordKind, SkipAction, Verdict};
+use nova_engine::input::Input;
 use nova_framing::serialized_len;
 use nova_model::host::Authority;
 use nova_proto::ids::PodUid;
 use tracing::Span;
 use tracing::field::display;
 
-use super::event::{AuditEvent, RecordKind, SkipAction, SkippedAddr, Verdict};
+use super::event::{AuditEvent, SkippedAddr};
 use super::sink::{AuditSink, next_decision_id};
 use super::span::RecordSpan;
 use crate::endpoint::EndpointSpec;
@@ -143,11 +143,11 @@ impl Entry {
         addr: Option<SocketAddr>,
         action: SkipAction,
         reason: Reason,
-        detail: &'static str,
+        detail: Option<DetailCode>,
     ) {
         let Some(addr) = addr else { return };
         let list = &mut self.event.dest.skipped;
-        let new = SkippedAddr { addr, action, reason: reason.as_str(), detail };
+        let new = SkippedAddr { addr, action, reason: reason.as_str(), detail: detail.map_or("", DetailCode::as_str) };
         match list.iter().position(|listed| listed.addr == addr) {
             Some(index) if action != SkipAction::Skipped => list[index] = new,
             None if list.len() < MAX_LISTED_ADDRESSES => list.push(new),
@@ -161,10 +161,10 @@ impl Entry {
     }
 
     /// Sets the address that was blocked or unreachable, and the check or step that failed.
-    pub(crate) fn set_dial_failure(&mut self, addr: Option<SocketAddr>, detail: &'static str) {
+    pub(crate) fn set_dial_failure(&mut self, addr: Option<SocketAddr>, detail: Option<DetailCode>) {
         self.event.dest.addr = addr.or(self.event.dest.addr);
-        if !detail.is_empty() {
-            self.event.detail = detail;
+        if detail.is_some() {
+            self.set_detail(detail);
         }
     }
 
@@ -228,8 +228,13 @@ impl Entry {
         self.event.additional_credentials.push(name.to_owned());
     }
 
-    /// Sets a detail code that refines the reason.
-    pub(crate) fn set_detail(&mut self, detail: &'static str) {
+    /// Sets or clears the code that refines the reason.
+    pub(crate) fn set_detail(&mut self, code: impl Into<Option<DetailCode>>) {
+        self.replace_detail(code.into().map(Detail::Code));
+    }
+
+    /// Like [`Entry::set_detail`], for a detail that may be a sentence.
+    pub(crate) fn replace_detail(&mut self, detail: Option<Detail>) {
         self.event.detail = detail;
     }
 

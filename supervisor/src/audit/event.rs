@@ -1,54 +1,18 @@
-//! The audit record format.
+//! The contents of an audit record, and a fast serializer whose output parses as a [`NetworkRecord`].
 
 use std::io::Write;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use nova_audit::Reason;
+use nova_audit::{Detail, Direction, NetworkRecord, Phase, Reason, RecordKind, SkipAction, Verdict};
 use nova_engine::decision::DecisionReason;
-use nova_engine::input::{AuditFields, Direction, Input, Phase};
+use nova_engine::input::{AuditFields, Input};
 use nova_model::host::Authority;
 use serde::Serialize;
 
 use crate::endpoint::EndpointSpec;
 use crate::protocol::trace_context::TraceId;
-
-/// The subject of an audit record.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum RecordKind {
-    /// A whole connection, written when it closes.
-    Connection,
-    Request,
-    /// An opaque stream was allowed and has started.
-    Open,
-    /// The stream ended. Has the same ID as its `open` record.
-    Close,
-    /// The stream was still open when its process was killed. The next process writes this in place of `close`.
-    Lost,
-    /// A count of suppressed records: denials, and connections on which nothing was allowed.
-    Summary,
-}
-
-/// The outcome of a call.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
-pub enum Verdict {
-    /// Allowed by a rule.
-    Allow,
-    Deny,
-    /// No rule matched, but the call was let through because every candidate rule is in audit mode.
-    WouldDeny,
-    /// Allowed, but the call then failed.
-    Error,
-}
-
-impl Verdict {
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
-}
 
 /// The destination of a call.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -76,21 +40,6 @@ pub struct SkippedAddr {
     #[serde(skip_serializing_if = "str::is_empty")]
     pub detail: &'static str,
 }
-
-/// How far a call got with an address that did not serve it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum SkipAction {
-    /// The address is forbidden, or was ejected earlier.
-    Skipped,
-    /// The address failed during this call.
-    Ejected,
-    /// The request was sent again, because this address did not process it.
-    Retried,
-}
-
-/// Logged in place of a path that could not be parsed. Unambiguous, because a real path starts with `/` or is `*`.
-const UNPARSED: &str = "unparsed";
 
 /// The contents of one audit record. Never includes a query string, body, raw header value or secret.
 #[derive(Debug, Clone)]
@@ -126,8 +75,8 @@ pub struct AuditEvent {
     pub rule: String,
     pub verdict: Verdict,
     pub reason: Reason,
-    /// A detail code that refines `reason`, such as one from the request validator.
-    pub detail: &'static str,
+    /// A detail that refines `reason`, such as one from the request validator.
+    pub detail: Option<Detail>,
     /// The defect in the request, as reported to its sender.
     pub fault: String,
     /// Name of the credential, never its value.
@@ -190,7 +139,7 @@ impl AuditEvent {
             rule: String::new(),
             verdict: Verdict::Deny,
             reason: Reason::Aborted,
-            detail: "",
+            detail: None,
             fault: String::new(),
             credential: String::new(),
             credential_injected: false,
@@ -242,7 +191,7 @@ impl AuditEvent {
         let is_not_tcp = |input: &Input| input.icmp().is_some() || input.is_udp() || input.is_lookup();
         let has_no_path = self.input.as_deref().is_some_and(is_not_tcp);
         let expects_path = (self.kind == RecordKind::Request && !has_no_path) || self.reason == Reason::Malformed;
-        if self.path.is_empty() && expects_path { UNPARSED } else { &self.path }
+        if self.path.is_empty() && expects_path { NetworkRecord::UNPARSED_PATH } else { &self.path }
     }
 
     /// Appends the record as one line of JSON. The field order is part of the format. Unknown values are omitted.
@@ -301,7 +250,7 @@ impl AuditEvent {
         line.text("reason", self.reason.as_str())?;
         let policy_reason = self.policy_reason.map(DecisionReason::as_str);
         line.text("policy_reason", policy_reason.filter(|reason| *reason != self.reason.as_str()).unwrap_or_default())?;
-        line.text("detail", self.detail)?;
+        line.text("detail", self.detail.map_or("", Detail::as_str))?;
         line.text("fault", &self.fault)?;
         line.text("credential", &self.credential)?;
         let is_injected = self.credential_injected && self.verdict != Verdict::Deny;
@@ -396,7 +345,107 @@ pub(super) fn write_json_line(event: &impl Serialize, out: &mut Vec<u8>) -> serd
 
 #[cfg(test)]
 mod tests {
+    use nova_audit::{CaRejection, DetailCode};
+    use nova_engine::input::McpMessage;
+    use nova_engine::path::CanonicalPath;
+    use nova_model::host::Host;
+    use serde_json::Value;
+
     use super::*;
+    use crate::endpoint::table::tests::spec;
+
+    /// Returns the line of an event in which every field is set.
+    fn full_line() -> String {
+        let host = Host::parse("a.test").unwrap();
+        let path = CanonicalPath::parse(b"/mcp").unwrap();
+        let input = Input::egress_request("t/x", &host, 80, "POST", &path).with_mcp(&McpMessage::call("search"));
+
+        let mut headers = http::HeaderMap::new();
+        headers.insert("traceparent", "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01".parse().unwrap());
+
+        let skipped = SkippedAddr {
+            addr: "10.0.0.3:443".parse().unwrap(),
+            action: SkipAction::Ejected,
+            reason: Reason::UpstreamTimeout.as_str(),
+            detail: DetailCode::Unresponsive.as_str(),
+        };
+        let dest = Dest {
+            host: "a.test".into(),
+            port: 443,
+            service: Some((Some("t/api".into()), Authority::new(&host, 80))),
+            addr: "[fd00::2]:443".parse().ok(),
+            canonical: "b.test".into(),
+            skipped: vec![skipped],
+        };
+
+        // No field has a default, so a new one must be added here.
+        let event = AuditEvent {
+            time: SystemTime::UNIX_EPOCH,
+            kind: RecordKind::Request,
+            decision_id: "a-1".into(),
+            call_id: "b-1".into(),
+            trace_id: TraceId::from_headers(&headers),
+            revision: "node@1".into(),
+            engine: "regorus",
+            direction: Direction::Egress,
+            phase: Some(Phase::Request),
+            endpoint: Arc::new(EndpointSpec { delivery: "volume/app.sock".parse().ok(), ..spec() }),
+            peer: Some("dns:a.test".into()),
+            peer_ca: "partner".into(),
+            src: "10.0.0.1:40000".parse().ok(),
+            dest,
+            query: "TXT a.test".into(),
+            method: "POST".into(),
+            path: "/mcp".into(),
+            rule: "x-to-a".into(),
+            verdict: Verdict::Error,
+            reason: Reason::ClientRejectedCa,
+            detail: Some(Detail::Sentence(CaRejection::UnknownCa)),
+            fault: "a \"quoted\" name".into(),
+            credential: "key".into(),
+            credential_injected: true,
+            additional_credentials: vec!["other".into()],
+            upgraded: true,
+            sni: "c.test".into(),
+            intercepted: true,
+            status: Some(200),
+            grpc_status: Some(14),
+            header_bytes: 1,
+            query_bytes: 2,
+            bytes_in: 3,
+            bytes_out: 4,
+            duration_us: 5,
+            close: Some(Reason::Reset),
+            count: Some(6),
+            input: Some(Arc::new(input)),
+            served: true,
+            policy_reason: Some(DecisionReason::Rule),
+        };
+
+        let mut line = Vec::new();
+        event.write_line(&mut line).unwrap();
+        String::from_utf8(line).unwrap()
+    }
+
+    #[test]
+    fn round_trips_through_record_type() {
+        let line = full_line();
+        let record: NetworkRecord = serde_json::from_str(&line).unwrap();
+
+        assert_eq!(serde_json::to_string(&record).unwrap(), line.trim_end());
+        assert!(Input::from_audit_record(&record).unwrap().is_some());
+    }
+
+    /// The schema is generated from the record type, so this finds a field of the type that is never written.
+    #[test]
+    fn schema_lists_every_field() {
+        let schema: Value = serde_json::from_str(include_str!("../../../docs/audit.schema.json")).unwrap();
+        let listed = schema["$defs"]["network"]["properties"].as_object().unwrap();
+
+        let mut written: Value = serde_json::from_str(&full_line()).unwrap();
+        written["previous"] = "added by the hash chain".into();
+        assert_eq!(Vec::from_iter(written.as_object().unwrap().keys()), Vec::from_iter(listed.keys()));
+    }
 
     #[test]
     fn escapes_like_serde() {

@@ -9,12 +9,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use foldhash::fast::RandomState;
-use nova_audit::Reason;
-use nova_engine::input::Direction;
+use nova_audit::{Direction, Reason, RecordKind, Verdict};
 use nova_proto::ids::PodUid;
 
 use super::budget::{AuditBudgets, EndpointBudget};
-use super::event::{AuditEvent, RecordKind, Verdict};
+use super::event::AuditEvent;
 use crate::endpoint::EndpointSpec;
 use crate::limits::Source;
 

@@ -19,7 +19,7 @@ mod sink;
 mod span;
 
 pub use entry::Entry;
-pub use event::{AuditEvent, Dest, RecordKind, SkipAction, SkippedAddr, Verdict};
+pub use event::{AuditEvent, Dest, SkippedAddr};
 pub use nova_daemon::audit::FLUSH_INTERVAL;
 pub use record::{AttemptRecord, Record, SentRecord};
 pub use recovery::LostStreamScan;

@@ -9,13 +9,12 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-use nova_audit::Reason;
+use nova_audit::{Direction, Phase, Reason, RecordKind, Verdict};
 use nova_engine::decision::Decision;
 use nova_engine::engine::Policy;
-use nova_engine::input::{Direction, Input, Phase};
+use nova_engine::input::Input;
 
 use super::entry::Entry;
-use super::event::{RecordKind, Verdict};
 use super::sink::AuditSink;
 use crate::endpoint::EndpointSpec;
 

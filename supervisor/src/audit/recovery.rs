@@ -8,12 +8,12 @@ use std::fmt;
 use std::path::Path;
 use std::time::SystemTime;
 
+use nova_audit::RecordKind;
 use nova_daemon::audit::{LogTail, RecordBuffer};
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
-use super::event::RecordKind;
 use super::sink::AuditSink;
 
 /// Bytes scanned in total: about a million records, or a few seconds of reading.
@@ -29,7 +29,7 @@ pub struct LostStreamScan(Vec<LogTail>);
 /// The fields needed to pair `open` and `close` records.
 #[derive(Deserialize)]
 struct RecordHeader<'a> {
-    kind: &'a str,
+    kind: RecordKind,
     decision_id: &'a str,
 }
 
@@ -42,7 +42,7 @@ struct OpenStreams {
     dropped: usize,
 }
 
-/// The fields of a record, in their original order.
+/// The fields of a record, in their original order. They include any that only the release which wrote it knows.
 struct OrderedFields(Vec<(String, Value)>);
 
 impl LostStreamScan {
@@ -82,15 +82,15 @@ impl LostStreamScan {
 
 impl OpenStreams {
     fn observe(&mut self, line: &[u8]) {
-        // Skip summaries, which have no ID, and truncated records.
+        // Skip summaries, which have no ID, records about the log, and truncated records.
         let Ok(RecordHeader { kind, decision_id }) = serde_json::from_slice(line) else { return };
         match kind {
-            "open" if self.bytes + line.len() > MAX_HELD_BYTES => self.dropped += 1,
-            "open" => {
+            RecordKind::Open if self.bytes + line.len() > MAX_HELD_BYTES => self.dropped += 1,
+            RecordKind::Open => {
                 self.bytes += line.len();
                 self.records.insert(decision_id.to_owned(), line.to_vec());
             }
-            "close" | "lost" => {
+            RecordKind::Close | RecordKind::Lost => {
                 self.bytes -= self.records.remove(decision_id).map_or(0, |line| line.len());
             }
             _ => {}

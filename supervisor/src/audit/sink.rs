@@ -8,6 +8,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
+use nova_audit::RecordKind;
 use nova_daemon::audit::{AuditLog, LogDescription, RecordBuffer};
 use nova_daemon::component::Component;
 use nova_daemon::metrics::MetricsSnapshot;
@@ -19,7 +20,7 @@ use serde::Serialize;
 
 use super::budget::AuditBudgets;
 use super::counts::TrafficCounters;
-use super::event::{AuditEvent, RecordKind, write_json_line};
+use super::event::{AuditEvent, write_json_line};
 use super::flood::{self, FloodControl, Suppressed};
 use crate::endpoint::EndpointSpec;
 use crate::sync::lock;

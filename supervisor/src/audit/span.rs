@@ -1,10 +1,11 @@
 //! The debug span that accompanies each audit record, so that both carry the same ID.
 
 use nova_alloc::MemoryOwner;
+use nova_audit::{Detail, RecordKind};
 use tracing::field::{Empty, Value};
 use tracing::{Span, debug_span};
 
-use super::event::{AuditEvent, RecordKind};
+use super::event::AuditEvent;
 
 /// The span of a connection or request, or `None` if debug logging is off.
 ///
@@ -61,7 +62,7 @@ impl RecordSpan {
             decision_id = event.decision_id,
             verdict = event.verdict.as_str(),
             reason = event.reason.as_str(),
-            detail = non_empty(event.detail),
+            detail = event.detail.map(Detail::as_str),
             status = event.status,
             close = event.close.map(|reason| reason.as_str()),
             method = non_empty(&event.method),

@@ -4,13 +4,13 @@
 //! host, the supervisor itself originates TLS to that host, the node agent lists the credential for the pod, and the
 //! node has a value that fits the form.
 
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Direction, Phase, Reason};
 use nova_engine::data::{CredentialEntry, EgressTarget, UpstreamTls};
 use nova_engine::decision::Decision;
 use nova_engine::engine::Policy;
-use nova_engine::input::{Direction, Input, Phase};
+use nova_engine::input::Input;
 
-use crate::credentials::{Credentials, GrantedCredential, Injection, InjectionError, UnavailableReason};
+use crate::credentials::{Credentials, GrantedCredential, Injection, UnavailableReason};
 use crate::endpoint::EndpointSpec;
 
 /// The reason an allowed call cannot get its credential and is therefore denied.
@@ -39,15 +39,15 @@ impl CredentialDenialReason {
         }
     }
 
-    /// Returns the `detail` code for the audit record.
-    pub fn as_str(self) -> &'static str {
+    /// Returns the detail for the audit record.
+    pub fn detail(self) -> DetailCode {
         match self {
-            Self::Host => "credential_host",
-            Self::Plaintext => "credential_plaintext",
-            Self::Pod => "credential_pod",
-            Self::Missing => "credential_missing",
-            Self::Stale => "credential_stale",
-            Self::Form => InjectionError::Form.as_str(),
+            Self::Host => DetailCode::CredentialHost,
+            Self::Plaintext => DetailCode::CredentialPlaintext,
+            Self::Pod => DetailCode::CredentialPod,
+            Self::Missing => DetailCode::CredentialMissing,
+            Self::Stale => DetailCode::CredentialStale,
+            Self::Form => DetailCode::CredentialForm,
         }
     }
 }

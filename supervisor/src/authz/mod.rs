@@ -12,11 +12,11 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Weak};
 use std::time::Instant;
 
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Direction, Phase, Reason, Verdict};
 use nova_engine::data::{AppCredentials, EgressTarget, UpstreamTls};
 use nova_engine::decision::{Decision, DecisionReason};
 use nova_engine::engine::{CaCertificates, Evaluator, Policy};
-use nova_engine::input::{Direction, Input, McpMessage, Phase};
+use nova_engine::input::{Input, McpMessage};
 use nova_engine::transport::{self, PortClaim};
 use nova_model::Ceiling;
 
@@ -24,7 +24,7 @@ use self::cache::DecisionCache;
 pub use self::credential::CredentialDenialReason;
 pub(crate) use self::route::Router;
 pub(crate) use self::zone::{Answer, Zone};
-use crate::audit::{AuditSink, Record, Verdict};
+use crate::audit::{AuditSink, Record};
 use crate::conn::{CloseWatcher, ConnectionEvent};
 use crate::credentials::{Credentials, GrantedCredential};
 use crate::endpoint::EndpointSpec;
@@ -32,9 +32,6 @@ use crate::endpoint::services::Route;
 use crate::limits::memory::uncharged;
 use crate::net::stream::PlaintextProof;
 use crate::policy::active::PolicyCell;
-
-/// Audit detail for an IP target that no `cidr` rule covers. Usually the app resolved an allowed name itself.
-const ADDRESS_WITHOUT_RULE: &str = "ip_target_no_cidr_rule";
 
 /// Authorization for exactly the call described by `input`.
 ///
@@ -281,7 +278,7 @@ impl Decider {
         let (input, decision) = self.evaluate_cached(&policy, record.pod_uid().as_str(), input);
         self.audit.observe_decision(started.elapsed());
         record.set_decision(&policy, &input, &decision);
-        let reason = to_reason(decision.reason);
+        let reason = Reason::from(decision.reason);
 
         let verdict = match (decision.allow, decision.would_deny) {
             (false, _) => Verdict::Deny,
@@ -299,7 +296,7 @@ impl Decider {
             Ok(credentials) => credentials,
             Err(error) => {
                 record.deny(error.reason());
-                record.set_detail(error.as_str());
+                record.set_detail(error.detail());
                 return Err(error.reason());
             }
         };
@@ -420,10 +417,14 @@ fn for_pod(policy: &Policy, input: Input, pod_uid: &str) -> Input {
 }
 
 /// Returns a diagnostic detail for the audit record. It is never sent to the client.
-fn denial_hint(input: &Input, reason: Reason) -> &'static str {
+fn denial_hint(input: &Input, reason: Reason) -> Option<DetailCode> {
     let is_address = || input.dest_host().is_some_and(|host| host.parse::<IpAddr>().is_ok());
     // Pings always target an address, so the hint does not apply.
-    if reason == Reason::NoGrant && input.icmp().is_none() && is_address() { ADDRESS_WITHOUT_RULE } else { "" }
+    if reason == Reason::NoGrant && input.icmp().is_none() && is_address() {
+        Some(DetailCode::IpTargetNoCidrRule)
+    } else {
+        None
+    }
 }
 
 /// Evaluates `input` for an admin query, without issuing a permit.
@@ -460,26 +461,5 @@ pub(crate) async fn until_revoked(watcher: &mut CloseWatcher, decider: &Decider,
             ConnectionEvent::Abort(reason) => return reason,
             ConnectionEvent::Draining | ConnectionEvent::Shutdown(_) => {}
         }
-    }
-}
-
-fn to_reason(reason: DecisionReason) -> Reason {
-    match reason {
-        DecisionReason::Rule => Reason::Rule,
-        DecisionReason::Connect => Reason::Connect,
-        DecisionReason::WouldDeny => Reason::WouldDeny,
-        DecisionReason::NoGrant => Reason::NoGrant,
-        DecisionReason::Ceiling => Reason::Ceiling,
-        DecisionReason::L7Mismatch => Reason::L7Mismatch,
-        DecisionReason::EscapedSlash => Reason::EscapedSlash,
-        DecisionReason::EscapedPercent => Reason::EscapedPercent,
-        DecisionReason::EmptySegment => Reason::EmptySegment,
-        DecisionReason::BadPath => Reason::BadPath,
-        DecisionReason::NeedsOpaqueGrant => Reason::NeedsOpaqueGrant,
-        DecisionReason::NeedsMcpMessage => Reason::NeedsMcpMessage,
-        DecisionReason::McpMismatch => Reason::McpMismatch,
-        DecisionReason::AppCredential => Reason::AppCredential,
-        DecisionReason::GetBody => Reason::GetBody,
-        DecisionReason::EngineError => Reason::EngineError,
     }
 }

@@ -8,18 +8,17 @@ use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use nova_audit::{NetworkRecord, Reason, RecordKind, Verdict};
 use nova_daemon::files;
 use nova_daemon::terminal::{CliError, cell};
 use nova_engine::decision::DecisionReason;
 use nova_engine::input::Input;
 use nova_supervisor::policy::bundles::MAX_BUNDLE_BYTES;
 use serde::Serialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 /// Maximum decisions held in memory, and so per file. OPA reads a whole file at once.
 const MAX_BATCH: usize = 10_000;
-/// The fields of a record that `check.rego` compares with OPA's result.
-const RESULT_FIELDS: [&str; 5] = ["verdict", "reason", "policy_reason", "rule", "credential"];
 
 /// The reason why a record cannot be decided again.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, strum::IntoStaticStr)]
@@ -87,14 +86,21 @@ impl Exporter {
             CliError::BadInput(format!("failed to create {}: {error}; {remedy}", dir.display()))
         })?;
 
-        let (revisions, batch, summary) = Default::default();
-        Ok(Self { dir: dir.to_owned(), bundles, revisions, batch, skipped, summary })
+        Ok(Self {
+            dir: dir.to_owned(),
+            bundles,
+            revisions: HashMap::new(),
+            batch: HashMap::new(),
+            skipped,
+            summary: ExportSummary::default(),
+        })
     }
 
     /// Exports the record at `location`, or lists it in `skipped.jsonl`.
     pub(super) fn add(&mut self, location: &str, line: &[u8]) -> io::Result<()> {
-        let record: Value = serde_json::from_slice(line).unwrap_or_default();
-        let revision = record["revision"].as_str().unwrap_or_default();
+        // Every line is read as a network record, so that no forged kind hides a grant.
+        let record: NetworkRecord = serde_json::from_slice(line).unwrap_or_default();
+        let revision = record.revision.as_str();
         let bundle = self.bundles.get(revision).ok_or(SkipReason::NoBundle);
         let (input, bundle) = match recorded_input(&record).and_then(|input| Ok((input, bundle?))) {
             Ok(found) => found,
@@ -110,10 +116,10 @@ impl Exporter {
 
         self.batch.entry(dir.clone()).or_default().push(json!({
             "location": location,
-            "decision_id": record["decision_id"],
+            "decision_id": record.decision_id,
             "revision": revision,
             "input": input,
-            "recorded": select(&record, &RESULT_FIELDS),
+            "recorded": result_fields(&record),
         }));
 
         self.summary.exported += 1;
@@ -126,9 +132,9 @@ impl Exporter {
         Ok(ExportSummary { revisions: self.revisions.len(), ..self.summary })
     }
 
-    fn skip(&mut self, location: &str, record: &Value, reason: SkipReason) -> io::Result<()> {
+    fn skip(&mut self, location: &str, record: &NetworkRecord, reason: SkipReason) -> io::Result<()> {
         *self.summary.skipped.entry(reason).or_default() += 1;
-        let fields = select(record, &["kind", "decision_id", "revision", "verdict", "reason", "count"]);
+        let fields = skipped_fields(record);
         writeln!(self.skipped, "{}", json!({"location": location, "skipped": reason, "recorded": fields}))
     }
 
@@ -141,33 +147,61 @@ impl Exporter {
     }
 }
 
-fn recorded_input(record: &Value) -> Result<Input, SkipReason> {
-    match record["kind"].as_str() {
-        None => return Err(SkipReason::BadInput),
-        Some("summary") => return Err(SkipReason::Summarized),
-        Some(_) => {}
+fn recorded_input(record: &NetworkRecord) -> Result<Input, SkipReason> {
+    if record.kind.is_absent() {
+        return Err(SkipReason::BadInput);
+    }
+    if record.kind == RecordKind::Summary {
+        return Err(SkipReason::Summarized);
     }
 
     let Some(input) = Input::from_audit_record(record).map_err(|_| SkipReason::BadInput)? else {
         // Only the policy can grant a call, so such a record must have an input. A guest's connection to the
         // supervisor is not a call.
-        let is_guest_link = record["kind"] == "connection" && record["direction"] == "egress";
-        let is_allowed = record["verdict"] == "allow" || record["verdict"] == "would_deny";
-        let is_grant = record["reason"] == "rule" || record["reason"] == "would_deny" || (is_allowed && !is_guest_link);
+        let is_allowed = record.verdict == Verdict::Allow || record.verdict == Verdict::WouldDeny;
+        let is_grant = record.reason == Reason::Rule
+            || record.reason == Reason::WouldDeny
+            || (is_allowed && !record.is_guest_link());
         return Err(if is_grant { SkipReason::BadInput } else { SkipReason::NoDecision });
     };
 
-    let reason = record.get("policy_reason").unwrap_or(&record["reason"]);
-    match reason.as_str().and_then(|reason| reason.parse().ok()) {
-        Some(DecisionReason::EngineError) if record["verdict"] == "deny" => Err(SkipReason::EngineError),
+    let reason = if record.policy_reason.is_absent() { &record.reason } else { &record.policy_reason };
+    match reason.as_str().parse().ok() {
+        Some(DecisionReason::EngineError) if record.verdict == Verdict::Deny => Err(SkipReason::EngineError),
         // An allowed call is exported whatever its reason, so that OPA reports it.
-        None if record["verdict"] == "deny" || record["verdict"] == "error" => Err(SkipReason::BadInput),
+        None if record.verdict == Verdict::Deny || record.verdict == Verdict::Error => Err(SkipReason::BadInput),
         _ => Ok(input),
     }
 }
 
-fn select(record: &Value, names: &[&str]) -> Map<String, Value> {
-    names.iter().filter_map(|name| Some(((*name).to_owned(), record.get(name)?.clone()))).collect()
+/// Returns the fields of a record that `check.rego` compares with OPA's result.
+fn result_fields(record: &NetworkRecord) -> Value {
+    without_absent(json!({
+        "verdict": record.verdict,
+        "reason": record.reason,
+        "policy_reason": record.policy_reason,
+        "rule": record.rule,
+        "credential": record.credential,
+    }))
+}
+
+/// Returns the fields that identify a record in `skipped.jsonl`.
+fn skipped_fields(record: &NetworkRecord) -> Value {
+    without_absent(json!({
+        "kind": record.kind,
+        "decision_id": record.decision_id,
+        "revision": record.revision,
+        "verdict": record.verdict,
+        "reason": record.reason,
+        "count": record.count,
+    }))
+}
+
+fn without_absent(mut fields: Value) -> Value {
+    if let Value::Object(fields) = &mut fields {
+        fields.retain(|_, value| !value.is_null() && value.as_str() != Some(""));
+    }
+    fields
 }
 
 /// Returns the path of each revision's bundle. Signatures are not checked, since the auditor must do that anyway.

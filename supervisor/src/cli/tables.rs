@@ -176,6 +176,9 @@ pub(super) fn replay(response: &Value) -> Rendered {
         let _ = writeln!(text, "{}", line.trim_end());
     };
 
+    if !view.cause.is_empty() {
+        push_line(&format!("cause: {}", cell(&view.cause)));
+    }
     for note in &view.notes {
         push_line(&format!("note: {}", cell(note)));
     }

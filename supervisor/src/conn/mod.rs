@@ -22,11 +22,11 @@ use std::time::Instant;
 
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use nova_engine::input::Direction;
+use nova_audit::{Direction, RecordKind};
 use nova_framing::io::ValidatedIo;
 use nova_identity::PeerIdentity;
 
-use crate::audit::{AuditSink, Record, RecordKind};
+use crate::audit::{AuditSink, Record};
 use crate::cause::log_cause;
 use crate::endpoint::{Admission, Endpoint, EndpointSpec};
 use crate::net::stream::PrefixedStream;

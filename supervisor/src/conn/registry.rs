@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use nova_engine::input::Direction;
+use nova_audit::Direction;
 use nova_proto::ids::WorkloadKey;
 
 /// Summary of an open connection.

@@ -23,7 +23,7 @@ pub fn canonical_path(method: &Method, uri: &Uri, record: &mut Record) -> Result
     }
 
     CanonicalPath::parse(target.as_bytes()).map_err(|error| {
-        record.set_detail(error.code());
+        record.set_detail(error.detail());
         record.set_fault(error.describe_with_position(target.as_bytes()));
         Reason::BadPath
     })

@@ -1,5 +1,7 @@
 //! Errors that cause a request to be rejected during credential injection.
 
+use nova_audit::DetailCode;
+
 /// The reason a credential could not be injected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InjectionError {
@@ -18,15 +20,15 @@ pub enum InjectionError {
 }
 
 impl InjectionError {
-    /// Returns the `detail` code for the audit record.
-    pub fn as_str(self) -> &'static str {
+    /// Returns the detail for the audit record.
+    pub fn detail(self) -> DetailCode {
         match self {
-            Self::Placeholder => "placeholder",
-            Self::Form => "credential_form",
-            Self::BodySize => "credential_body_size",
-            Self::HeadSize => "credential_head_size",
-            Self::BodyEncoding => "credential_body_encoding",
-            Self::ChunkSignatures => "credential_chunk_signatures",
+            Self::Placeholder => DetailCode::Placeholder,
+            Self::Form => DetailCode::CredentialForm,
+            Self::BodySize => DetailCode::CredentialBodySize,
+            Self::HeadSize => DetailCode::CredentialHeadSize,
+            Self::BodyEncoding => DetailCode::CredentialBodyEncoding,
+            Self::ChunkSignatures => DetailCode::CredentialChunkSignatures,
         }
     }
 }

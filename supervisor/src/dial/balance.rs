@@ -9,9 +9,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::FutureExt;
+use nova_audit::SkipAction;
 
 use super::Dialer;
-use crate::audit::{Entry, SkipAction};
+use crate::audit::Entry;
 use crate::authz::Permit;
 use crate::endpoint::Endpoint;
 use crate::limits::addresses::{Address, AddressSet};

@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue};
-use nova_audit::Reason;
-use nova_engine::input::Phase;
+use nova_audit::{Phase, Reason};
 use tokio::io::AsyncReadExt;
 
 use super::tls::dial_error;

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason, SkipAction};
 use nova_engine::data::EgressTarget;
 use tokio::net::TcpStream;
 
@@ -22,7 +22,7 @@ use super::callee::{Greeting, greet};
 use super::happy_eyeballs::{CONNECTION_ATTEMPT_DELAY, race};
 use super::resolve::MAX_DIAL_ADDRESSES;
 use super::{Dialer, ParentProxy, UpstreamDialError, destination, destination_key, parent, reserve_destination};
-use crate::audit::{Record, SkipAction};
+use crate::audit::Record;
 use crate::authz::Permit;
 use crate::endpoint::Endpoint;
 use crate::limits::addresses::{Address, AddressSet, REFRESH_INTERVAL};
@@ -32,8 +32,6 @@ use crate::net::stream::Stream;
 
 /// How long an address may complete no handshake at all before the next one is tried as well.
 const HANDSHAKE_ATTEMPT_DELAY: Duration = Duration::from_secs(1);
-/// Audit detail: the attempt was overdue when another address overtook it or the client gave up.
-const UNRESPONSIVE: &str = "unresponsive";
 
 type DialResult<T> = Result<T, UpstreamDialError>;
 
@@ -265,7 +263,7 @@ impl Dial<'_> {
         })
     }
 
-    fn eject(&self, address: &Address, reason: Reason, detail: &'static str) {
+    fn eject(&self, address: &Address, reason: Reason, detail: Option<DetailCode>) {
         address.eject(reason, detail, Instant::now());
         self.record.borrow_mut().add_skipped(Some(address.addr()), SkipAction::Ejected, reason, detail);
     }
@@ -274,7 +272,7 @@ impl Dial<'_> {
 impl Drop for OverdueGuard<'_, '_> {
     fn drop(&mut self) {
         if self.started_at.is_some_and(|at| self.address.report_abandoned(at.elapsed()) >= self.overdue) {
-            self.dial.eject(self.address, Reason::UpstreamTimeout, UNRESPONSIVE);
+            self.dial.eject(self.address, Reason::UpstreamTimeout, Some(DetailCode::Unresponsive));
         }
     }
 }

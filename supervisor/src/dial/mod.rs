@@ -32,10 +32,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Direction, Reason};
 use nova_daemon::guest::GuestStream;
 use nova_engine::data::EgressTarget;
-use nova_engine::input::Direction;
 use nova_framing::MessageLimits;
 use nova_model::ssrf_guard::AddressGuard;
 use nova_supervisor_config::FakeIpPolicy;
@@ -72,9 +71,6 @@ pub use self::pool::{ConnectionRequirements, Pool, PooledUpstream, Pools};
 pub use self::protocol::UpstreamProtocol;
 pub(crate) use self::udp::UdpUpstream;
 
-/// Audit details that identify the exhausted connection limit: per destination, or of the guest's relay.
-const DESTINATION_LIMIT: &str = "destination";
-const RELAY_LIMIT: &str = "relay";
 /// How long a dial waits for capacity under these limits.
 const CAPACITY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a whole dial, including DNS resolution, connection attempts and handshakes.
@@ -201,12 +197,12 @@ impl Dialer {
 
         let acquire = endpoint.link_to_guest(from.map(|from| from.ip()), ticket);
         let link = tokio::time::timeout(CAPACITY_TIMEOUT, acquire).await;
-        let link = link.map_err(|_| UpstreamDialError::from_detail(Reason::LimitConnections, RELAY_LIMIT))?;
+        let link = link.map_err(|_| UpstreamDialError::from_detail(Reason::LimitConnections, DetailCode::Relay))?;
 
         let stream = self.links.open(spec, &port.target, from).await.map_err(|error| {
             log_cause!(&error, "guest dial failed");
             let (reason, detail) = guest::audit_reason(&error);
-            UpstreamDialError::from_detail(reason, detail)
+            UpstreamDialError { reason, detail, addr: None }
         })?;
         Ok((stream, link))
     }
@@ -274,7 +270,7 @@ impl Dialer {
         };
 
         result.inspect_err(|failure| {
-            let reason = if failure.detail.is_empty() { failure.reason.as_str() } else { failure.detail };
+            let reason = failure.detail.map_or(failure.reason.as_str(), DetailCode::as_str);
             caller.handshake_stats.record_failure(HandshakeKind::Egress, reason);
         })
     }
@@ -306,7 +302,7 @@ async fn reserve_destination(
 ) -> Result<DestinationPermit, UpstreamDialError> {
     let acquire = destination.acquire_permit(caller.spec().limits.destination_connections(), ticket);
     let capacity = tokio::time::timeout(CAPACITY_TIMEOUT, acquire).await;
-    capacity.map_err(|_| UpstreamDialError::from_detail(Reason::LimitConnections, DESTINATION_LIMIT))
+    capacity.map_err(|_| UpstreamDialError::from_detail(Reason::LimitConnections, DetailCode::Destination))
 }
 
 /// Runs `dial` under [`DIAL_TIMEOUT`] and notes a failure in `record`.

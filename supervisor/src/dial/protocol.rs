@@ -1,8 +1,8 @@
 //! Upstream HTTP version selection, from the permit and ALPN.
 
 use http::Version;
+use nova_audit::Phase;
 use nova_engine::data::EgressTarget::{Cidr, External, Workload};
-use nova_engine::input::Phase;
 use nova_model::Protocol;
 
 use crate::authz::Permit;

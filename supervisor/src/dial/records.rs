@@ -57,7 +57,7 @@ impl Dialer {
         match self.resolver_for(caller).lookup_records(question.name.as_str(), question.record_type).await {
             Ok(records) => Ok(records),
             Err(LookupError::NoName | LookupError::NoAddress) => Ok(Vec::new()),
-            Err(error) => Err(UpstreamDialError::from_detail(Reason::ResolveFailed, error.as_str())),
+            Err(error) => Err(UpstreamDialError::from_detail(Reason::ResolveFailed, error.detail())),
         }
     }
 }

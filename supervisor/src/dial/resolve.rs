@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 use nova_engine::data::EgressTarget;
 use nova_model::State;
 use nova_model::host::{Host, HostKind};
@@ -12,7 +12,6 @@ use nova_model::ssrf_guard::{DestinationKind, ForbiddenReason};
 use nova_proto::ids::{SpiffeId, WorkloadKey};
 use nova_supervisor_config::FakeIpPolicy;
 
-use super::failure::NO_READY_REPLICA;
 use super::happy_eyeballs::{interleave_families, shuffle};
 use super::refresh::refresh;
 use super::{Dialer, UpstreamDialError, destination};
@@ -193,7 +192,7 @@ impl Dialer {
         usable.retain(|address| sources.for_destination(*address).is_some());
 
         if usable.is_empty() {
-            return Err(UpstreamDialError::from_detail(Reason::ResolveFailed, LookupError::NoAddress.as_str()));
+            return Err(UpstreamDialError::from_detail(Reason::ResolveFailed, LookupError::NoAddress.detail()));
         }
 
         if !is_workload {
@@ -248,7 +247,7 @@ impl Dialer {
             return Ok(static_addresses(fixed));
         }
 
-        let no_name = UpstreamDialError::from_detail(Reason::ResolveFailed, LookupError::NoName.as_str());
+        let no_name = UpstreamDialError::from_detail(Reason::ResolveFailed, LookupError::NoName.detail());
         if self.addressing != Addressing::Routed {
             // No DNS server knows nominal addresses.
             return self.local_addresses(workload).ok_or(no_name);
@@ -352,7 +351,7 @@ impl Dialer {
         }
 
         let found = refresh(&self.resolver_for(caller), &caller.dns_cache, name, sources.families()).await;
-        found.map_err(|error| UpstreamDialError::from_detail(Reason::ResolveFailed, error.as_str()))
+        found.map_err(|error| UpstreamDialError::from_detail(Reason::ResolveFailed, error.detail()))
     }
 
     pub(super) fn resolver_for(&self, caller: &Endpoint) -> WorkloadResolver {
@@ -430,7 +429,7 @@ fn workload_key(name: &str) -> Option<WorkloadKey> {
 /// Shuffles the ready addresses that the node agent has listed. Fails if there are none.
 fn shuffled(mut addresses: Vec<IpAddr>) -> Result<ResolvedName, UpstreamDialError> {
     if addresses.is_empty() {
-        return Err(UpstreamDialError::from_detail(Reason::ResolveFailed, NO_READY_REPLICA));
+        return Err(UpstreamDialError::from_detail(Reason::ResolveFailed, DetailCode::NoReadyReplica));
     }
     shuffle(&mut addresses);
     Ok(static_addresses(addresses))
@@ -445,7 +444,7 @@ fn static_addresses(addresses: impl Into<Arc<[IpAddr]>>) -> ResolvedName {
 pub(super) fn check_name(host: &str, target: &EgressTarget) -> Result<(), UpstreamDialError> {
     let reject = |detail| Err(UpstreamDialError::from_detail(Reason::NameForbidden, detail));
     if Host::parse(host).is_ok_and(|host| host.is_special_name()) {
-        return reject("special_name");
+        return reject(DetailCode::SpecialName);
     }
 
     // The limits keep data out of names, which is pointless if the caller may reach a server of its own.
@@ -456,10 +455,10 @@ pub(super) fn check_name(host: &str, target: &EgressTarget) -> Result<(), Upstre
     let EgressTarget::External { host: granted, .. } = target else { return Ok(()) };
     let Some(prefix) = granted.strip_prefix('*').and_then(|suffix| host.strip_suffix(suffix)) else { return Ok(()) };
     if prefix.split('.').count() > MAX_WILDCARD_LABELS {
-        return reject("name_labels");
+        return reject(DetailCode::NameLabels);
     }
     if prefix.len() > MAX_WILDCARD_BYTES {
-        return reject("name_length");
+        return reject(DetailCode::NameLength);
     }
 
     Ok(())
@@ -471,7 +470,7 @@ mod tests {
 
     use super::*;
 
-    fn rejection_detail(granted: &str, host: &str) -> Option<&'static str> {
+    fn rejection_detail(granted: &str, host: &str) -> Option<DetailCode> {
         let target = EgressTarget::External {
             host: granted.to_owned(),
             port: 443,
@@ -487,16 +486,19 @@ mod tests {
             deny_get_body: false,
             udp: false,
         };
-        check_name(host, &target).err().map(|failure| failure.detail)
+        check_name(host, &target).err().map(|failure| failure.detail.unwrap())
     }
 
     #[test]
     fn limits_wildcard_labels_and_bytes() {
         let label = "x".repeat(50);
         assert_eq!(rejection_detail("*.example.com", "a.b.c.example.com"), None);
-        assert_eq!(rejection_detail("*.example.com", "a.b.c.d.example.com"), Some("name_labels"));
+        assert_eq!(rejection_detail("*.example.com", "a.b.c.d.example.com"), Some(DetailCode::NameLabels));
         assert_eq!(rejection_detail("*.example.com", &format!("{label}.{}.example.com", &label[1..])), None);
-        assert_eq!(rejection_detail("*.example.com", &format!("{label}.{label}.example.com")), Some("name_length"));
+        assert_eq!(
+            rejection_detail("*.example.com", &format!("{label}.{label}.example.com")),
+            Some(DetailCode::NameLength)
+        );
         let deep = "a.b.c.d.e.example.com";
         assert_eq!(rejection_detail(deep, deep), None, "limits apply only to wildcard rules");
     }
@@ -504,8 +506,8 @@ mod tests {
     #[test]
     fn rejects_special_names_despite_grant() {
         for name in ["localhost", "a.localhost", "metadata.google.internal", "instance-data"] {
-            assert_eq!(rejection_detail(name, name), Some("special_name"));
+            assert_eq!(rejection_detail(name, name), Some(DetailCode::SpecialName));
         }
-        assert_eq!(rejection_detail("*.internal", "metadata.google.internal"), Some("special_name"));
+        assert_eq!(rejection_detail("*.internal", "metadata.google.internal"), Some(DetailCode::SpecialName));
     }
 }

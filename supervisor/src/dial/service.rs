@@ -3,12 +3,11 @@
 use std::collections::HashSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 use nova_engine::data::EgressTarget;
 use nova_model::host::{Host, HostKind};
 use nova_model::ssrf_guard::{DestinationKind, ForbiddenReason};
 
-use super::failure::NO_READY_REPLICA;
 use super::happy_eyeballs::shuffle;
 use super::resolve::{CheckedAddrs, SourceAddrs};
 use super::{Dialer, UpstreamDialError};
@@ -17,20 +16,14 @@ use crate::endpoint::owner::AddressOwner;
 use crate::endpoint::services::{Route, Service};
 use crate::net::outbound;
 
-/// Audit detail: the node's configuration has no host service with this name and port.
-const NO_HOST_SERVICE: &str = "no_host_service";
-/// Audit detail: only a wildcard matches a name of this host.
-const LOOPBACK_NAME: &str = "loopback_name";
-/// Audit detail: audit mode does not open a port that another tenant's Service does not declare.
-const UNDECLARED_PORT: &str = "undeclared_port";
-
 impl Dialer {
     /// Returns the address that the operator has given a host service.
     pub(super) fn resolve_host_service(&self, host: &Host, port: u16) -> Result<CheckedAddrs, UpstreamDialError> {
         let services = self.endpoints.services().load();
         let service =
             services.host_services.iter().find(|service| service.host == *host && service.address.port() == port);
-        let addr = service.ok_or(UpstreamDialError::from_detail(Reason::ResolveFailed, NO_HOST_SERVICE))?.address;
+        let addr =
+            service.ok_or(UpstreamDialError::from_detail(Reason::ResolveFailed, DetailCode::NoHostService))?.address;
 
         self.check_configured(&[addr.ip()], port)
     }
@@ -43,7 +36,7 @@ impl Dialer {
         port: u16,
     ) -> Result<CheckedAddrs, UpstreamDialError> {
         if granted != name {
-            return Err(UpstreamDialError::from_detail(Reason::NameForbidden, LOOPBACK_NAME));
+            return Err(UpstreamDialError::from_detail(Reason::NameForbidden, DetailCode::LoopbackName));
         }
 
         // A server that listens on `localhost` may have only one of them.
@@ -81,14 +74,17 @@ impl Dialer {
 
         let mut addrs = service.addresses(route);
         shuffle(&mut addrs);
-        let port = addrs.first().ok_or(UpstreamDialError::from_detail(Reason::ResolveFailed, NO_READY_REPLICA))?.port();
+        let port = addrs
+            .first()
+            .ok_or(UpstreamDialError::from_detail(Reason::ResolveFailed, DetailCode::NoReadyReplica))?
+            .port();
         let ips: Vec<_> = addrs.iter().map(SocketAddr::ip).collect();
         if !route.is_outside() {
             return self.check_addresses(&ips, port, target, sources);
         }
 
         if permit.is_audit_only() && !route.has_declared_port() {
-            return Err(UpstreamDialError::from_detail(Reason::AddressForbidden, UNDECLARED_PORT));
+            return Err(UpstreamDialError::from_detail(Reason::AddressForbidden, DetailCode::UndeclaredPort));
         }
         if route.replaces_cluster_ip() {
             // The rule names the cluster IP, and these are the pods that it leads to.
@@ -182,7 +178,7 @@ impl Dialer {
         }
 
         if checked.allowed.is_empty() {
-            let no_replica = UpstreamDialError::from_detail(Reason::ResolveFailed, NO_READY_REPLICA);
+            let no_replica = UpstreamDialError::from_detail(Reason::ResolveFailed, DetailCode::NoReadyReplica);
             return Err(checked.forbidden.pop().unwrap_or(no_replica));
         }
         Ok(checked)

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 use nova_engine::engine::CaCertificates;
 use nova_identity::RootSet;
 use nova_proto::ids::SpiffeId;
@@ -33,12 +33,6 @@ const WORKLOAD_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(25);
 /// Maximum cached workload configurations per thread. The cache is not notified when a callee goes away, and a miss
 /// costs only microseconds.
 const MAX_WORKLOAD_CONFIGS: usize = 1024;
-
-/// Failure detail: a gRPC upstream did not negotiate HTTP/2.
-const NO_HTTP2: &str = "no_http2";
-
-/// Failure detail: none of the rule's CA certificates is currently valid.
-const CA_EXPIRED: &str = "ca_expired";
 
 /// The address of the caller's SVID cell, the callee's ID and the ALPN list.
 type WorkloadKey = (usize, SpiffeId, Alpn);
@@ -104,7 +98,7 @@ impl TlsOriginator {
         let config = self.external_config(ca, alpn, permit)?;
         let name = ServerName::try_from(host.to_owned()).map_err(|_| UpstreamDialError::new(Reason::BadDestination))?;
         let result = handshake(stream, config, name, addr, EXTERNAL_HANDSHAKE_TIMEOUT).await;
-        if result.as_ref().is_err_and(|error| error.detail == HandshakeError::PeerExpired.as_str()) {
+        if result.as_ref().is_err_and(|error| error.detail == Some(DetailCode::PeerExpired)) {
             // The rule's CA may have expired during the handshake, which is not the peer's fault.
             self.external_config(ca, alpn, permit)?;
         }
@@ -165,7 +159,7 @@ impl TlsOriginator {
         };
 
         let config = client_config_for_external(&roots, alpn, self.versions)
-            .map_err(|error| config_failure(error).with_detail(CA_EXPIRED))?;
+            .map_err(|error| config_failure(error).with_detail(DetailCode::CaExpired))?;
         let mut configs = self.external.borrow_mut();
         if configs.len() >= 64 {
             configs.clear();
@@ -193,7 +187,9 @@ async fn handshake(
         Ok(Ok(tls)) => {
             let stream = Stream::TlsClient(Box::new(tls), None);
             if needs_http2 && !matches!(stream.alpn(), Some(ALPN_HTTP2 | ALPN_NOVA)) {
-                return Err(UpstreamDialError::for_addr(Reason::UpstreamMalformed, addr).with_detail(NO_HTTP2));
+                return Err(
+                    UpstreamDialError::for_addr(Reason::UpstreamMalformed, addr).with_detail(DetailCode::NoHttp2)
+                );
             }
             return Ok(stream);
         }
@@ -218,7 +214,7 @@ pub(super) fn dial_error(failure: HandshakeError, addr: SocketAddr) -> UpstreamD
         HandshakeError::Protocol => Reason::UpstreamMalformed,
         _ => Reason::UpstreamIdentity,
     };
-    UpstreamDialError::for_addr(reason, addr).with_detail(failure.as_str())
+    UpstreamDialError::for_addr(reason, addr).with_detail(failure.detail())
 }
 
 #[cfg(test)]

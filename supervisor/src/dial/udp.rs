@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 
 use super::{Dialer, UpstreamDialError, destination, destination_key, reserve_destination};
 use crate::audit::Record;
@@ -12,9 +12,6 @@ use crate::endpoint::Endpoint;
 use crate::limits::circuit_breaker::DestinationPermit;
 use crate::limits::dial_queue::Ticket;
 use crate::net::udp::PeerSocket;
-
-/// Audit detail: the destination must be reached through a parent proxy, which cannot carry UDP.
-const PROXY_NO_UDP: &str = "proxy_no_udp";
 
 /// A UDP socket, with its reservation against the endpoint's limit for the destination.
 pub(crate) type UdpUpstream = (PeerSocket, DestinationPermit);
@@ -48,7 +45,7 @@ impl Dialer {
         let (host, _) = destination(permit)?;
         let target = permit.target().filter(|target| target.is_udp()).ok_or(UpstreamDialError::new(Reason::NoGrant))?;
         if self.parents.next_hop(target, host).parent()?.is_some() {
-            return Err(UpstreamDialError::from_detail(Reason::UpstreamProxy, PROXY_NO_UDP));
+            return Err(UpstreamDialError::from_detail(Reason::UpstreamProxy, DetailCode::ProxyNoUdp));
         }
 
         let sources = self.source_addrs(caller);

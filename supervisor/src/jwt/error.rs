@@ -1,10 +1,10 @@
 //! Token verification errors, as a closed set for the audit record. The client learns only that its token is invalid.
 
 use jsonwebtoken::errors::{Error, ErrorKind};
+use nova_audit::DetailCode;
 
 /// The reason a token was rejected.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
-#[strum(serialize_all = "snake_case", prefix = "token_")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TokenError {
     /// There are multiple `Authorization` headers, and the app might read a different one.
     Repeated,
@@ -12,7 +12,6 @@ pub enum TokenError {
     /// The token is not three base64url parts, or its JSON is invalid.
     Malformed,
     /// The header lists critical extensions (`crit`).
-    #[strum(serialize = "crit")]
     Critical,
     /// The issuer is not configured.
     Issuer,
@@ -34,9 +33,23 @@ pub enum TokenError {
 }
 
 impl TokenError {
-    /// Returns the label used as the audit record's detail.
-    pub fn as_str(self) -> &'static str {
-        self.into()
+    /// Returns the detail for the audit record.
+    pub fn detail(self) -> DetailCode {
+        match self {
+            Self::Repeated => DetailCode::TokenRepeated,
+            Self::Oversized => DetailCode::TokenOversized,
+            Self::Malformed => DetailCode::TokenMalformed,
+            Self::Critical => DetailCode::TokenCrit,
+            Self::Issuer => DetailCode::TokenIssuer,
+            Self::Algorithm => DetailCode::TokenAlgorithm,
+            Self::UnknownKey => DetailCode::TokenUnknownKey,
+            Self::KeysUnavailable => DetailCode::TokenKeysUnavailable,
+            Self::Signature => DetailCode::TokenSignature,
+            Self::Audience => DetailCode::TokenAudience,
+            Self::Expired => DetailCode::TokenExpired,
+            Self::NotYetValid => DetailCode::TokenNotYetValid,
+            Self::Claims => DetailCode::TokenClaims,
+        }
     }
 }
 

@@ -297,7 +297,7 @@ mod tests {
 
     use super::*;
 
-    const REFUSED: UpstreamDialError = UpstreamDialError { reason: Reason::UpstreamRefused, detail: "", addr: None };
+    const REFUSED: UpstreamDialError = UpstreamDialError { reason: Reason::UpstreamRefused, detail: None, addr: None };
 
     fn try_begin(breakers: &CircuitBreakers, key: &str) -> Option<Result<DialAttempt, UpstreamDialError>> {
         breakers.get(key).begin_attempt().now_or_never()

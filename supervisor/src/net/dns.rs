@@ -11,6 +11,7 @@ use hickory_resolver::config::{ConnectionConfig, NameServerConfig, ResolverConfi
 use hickory_resolver::lookup::Lookup;
 use hickory_resolver::net::{DnsError, NetError};
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType};
+use nova_audit::DetailCode;
 use nova_supervisor_config::{DnsSource, ResolverConfig};
 use tokio::sync::watch;
 
@@ -91,15 +92,20 @@ pub enum LookupError {
 }
 
 impl LookupError {
-    /// Returns the label used as the audit record's detail.
+    /// Returns the label used in logs and health reports.
     pub fn as_str(self) -> &'static str {
+        self.detail().as_str()
+    }
+
+    /// Returns the detail for the audit record.
+    pub fn detail(self) -> DetailCode {
         match self {
-            Self::NoName => "dns_no_name",
-            Self::NoAddress => "dns_no_address",
-            Self::ServerFailed => "dns_server_failed",
-            Self::BadResponse => "dns_bad_answer",
-            Self::TimedOut => "dns_timeout",
-            Self::NoServer => "dns_no_server",
+            Self::NoName => DetailCode::DnsNoName,
+            Self::NoAddress => DetailCode::DnsNoAddress,
+            Self::ServerFailed => DetailCode::DnsServerFailed,
+            Self::BadResponse => DetailCode::DnsBadAnswer,
+            Self::TimedOut => DetailCode::DnsTimeout,
+            Self::NoServer => DetailCode::DnsNoServer,
         }
     }
 

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 use nova_daemon::guest::{self, DialError, GuestAddress, GuestStream, Transport};
 use nova_model::{Backend, PortTarget};
 use nova_proto::broker::BrokerError;
@@ -66,7 +66,7 @@ impl From<OpenError> for HealthError {
                 "denied: the guest's relay lacks permission to open the socket; have the app set its mode to \
                  0660 after bind"
             }
-            _ if audit_reason(&error).1 == "wrong_peer" => {
+            OpenError::Guest(DialError::WrongPeer(_)) => {
                 "wrong_peer: the VM's socket is served by another user; set vmm_uid in the endpoint's \
                  backend to the VMM's uid"
             }
@@ -163,16 +163,11 @@ pub(crate) fn visible_client(endpoint: &EndpointSpec, client: Option<SocketAddr>
 }
 
 /// Maps a connection error to its audit reason and detail.
-pub(crate) fn audit_reason(error: &OpenError) -> (Reason, &'static str) {
+pub(crate) fn audit_reason(error: &OpenError) -> (Reason, Option<DetailCode>) {
     match error {
-        // EACCES from the kernel has an OS error code, while a failed VMM uid check does not.
-        OpenError::Guest(DialError::Transport(error))
-            if error.kind() == ErrorKind::PermissionDenied && error.raw_os_error().is_none() =>
-        {
-            (Reason::GuestUnreachable, "wrong_peer")
-        }
-        OpenError::Guest(DialError::Transport(_) | DialError::Timeout) => (Reason::GuestUnreachable, ""),
-        OpenError::Guest(DialError::Status(_)) => (Reason::GuestRefused, ""),
+        OpenError::Guest(DialError::WrongPeer(_)) => (Reason::GuestUnreachable, Some(DetailCode::WrongPeer)),
+        OpenError::Guest(DialError::Transport(_) | DialError::Timeout) => (Reason::GuestUnreachable, None),
+        OpenError::Guest(DialError::Status(_)) => (Reason::GuestRefused, None),
         OpenError::Socket(broker_error) => {
             let reason = match broker_error {
                 // The app is healthy but overloaded.
@@ -181,7 +176,21 @@ pub(crate) fn audit_reason(error: &OpenError) -> (Reason, &'static str) {
                 BrokerError::Failed | BrokerError::Forbidden => Reason::GuestUnreachable,
                 _ => Reason::GuestRefused,
             };
-            (reason, broker_error.as_str())
+            (reason, Some(broker_detail(*broker_error)))
         }
+    }
+}
+
+fn broker_detail(error: BrokerError) -> DetailCode {
+    match error {
+        BrokerError::Absent => DetailCode::Absent,
+        BrokerError::Symlink => DetailCode::Symlink,
+        BrokerError::NotASocket => DetailCode::NotASocket,
+        BrokerError::Denied => DetailCode::Denied,
+        BrokerError::Overloaded => DetailCode::Overloaded,
+        BrokerError::UnmanagedDir => DetailCode::UnmanagedDirectory,
+        BrokerError::Forbidden => DetailCode::Forbidden,
+        BrokerError::Failed => DetailCode::BrokerFailed,
+        BrokerError::DirFull => DetailCode::DirectoryFull,
     }
 }

@@ -3,15 +3,14 @@
 use std::io;
 use std::sync::Arc;
 
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 use nova_identity::{IdentifyError, LeafError};
 use nova_proto::ids::SpiffeId;
 use rustls::{AlertDescription, CertificateError, Error, OtherError};
 
 /// The reason a TLS handshake failed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error, strum::IntoStaticStr)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 #[error("{}", self.as_str())]
-#[strum(serialize_all = "snake_case")]
 pub enum HandshakeError {
     /// The client sent no certificate.
     NoClientCert,
@@ -40,7 +39,6 @@ pub enum HandshakeError {
     /// The server's identity is not the expected one.
     WrongIdentity,
     /// The peer rejected our certificate.
-    #[strum(serialize = "refused_by_peer")]
     RejectedByPeer,
     /// There is no valid SVID to present.
     NoSvid,
@@ -53,7 +51,31 @@ pub enum HandshakeError {
 impl HandshakeError {
     /// Returns the label used in audit records and metrics.
     pub fn as_str(self) -> &'static str {
-        self.into()
+        self.detail().as_str()
+    }
+
+    /// Returns the detail for the audit record.
+    pub fn detail(self) -> DetailCode {
+        match self {
+            Self::NoClientCert => DetailCode::NoClientCert,
+            Self::UnknownIssuer => DetailCode::UnknownIssuer,
+            Self::PeerUntrusted => DetailCode::PeerUntrusted,
+            Self::PeerExpired => DetailCode::PeerExpired,
+            Self::PeerRevoked => DetailCode::PeerRevoked,
+            Self::RevocationUnknown => DetailCode::RevocationUnknown,
+            Self::BadSan => DetailCode::BadSan,
+            Self::OwnDomainFromForeignCa => DetailCode::OwnDomainFromForeignCa,
+            Self::CaAsLeaf => DetailCode::CaAsLeaf,
+            Self::KeyUsage => DetailCode::KeyUsage,
+            Self::ExtendedKeyUsage => DetailCode::ExtendedKeyUsage,
+            Self::CaConstraint => DetailCode::CaConstraint,
+            Self::WrongIdentity => DetailCode::WrongIdentity,
+            Self::RejectedByPeer => DetailCode::RefusedByPeer,
+            Self::NoSvid => DetailCode::NoSvid,
+            Self::Protocol => DetailCode::Protocol,
+            Self::Timeout => DetailCode::Timeout,
+            Self::Closed => DetailCode::Closed,
+        }
     }
 
     /// Returns the audit reason for an inbound connection that failed this way.

@@ -435,6 +435,7 @@ fn replay_shows_changed_verdict() {
     let out = stdout_text(&output);
     let first_line = out.lines().next().unwrap_or_default();
     assert_eq!(first_line, "then: deny (no_grant) on node-1@5; now: allow (rule x-to-b) on node-1@6");
+    assert!(out.lines().any(|line| line.starts_with("cause: ") && line.contains("no grant")), "{out}");
 
     for column in ["rule", "check", "expected", "actual", "ok"] {
         assert!(out.lines().any(|line| line.split_whitespace().any(|word| word == column)), "{column}: {out}");
@@ -604,7 +605,7 @@ fn lists_open_connections() {
 
     let info = ConnectionInfo {
         decision_id: "00aa-6".into(),
-        direction: nova_engine::input::Direction::Egress,
+        direction: nova_audit::Direction::Egress,
         workload: "t/x".parse().unwrap(),
         peer: "\u{1b}[2Jdb.example".into(),
         target: "db.example:5432".into(),

@@ -1,6 +1,5 @@
 //! The audit log as an auditor sees it: rotated, pruned, validated against its schema, and decided again by OPA.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::path::PathBuf;
@@ -146,19 +145,6 @@ fn records_match_schema() {
     node.write_file("records", read_log(&node).replace("\n{}\n", "\n").as_bytes());
     let kinds = "close connection deleted lost open request rotated summary torn";
     assert_matches_audit_schema(&node.dir.path().join("records"), kinds);
-}
-
-/// Covers the fields that are too rare for [`records_match_schema`].
-#[test]
-fn schema_lists_every_field() {
-    let read = |path| fs::read_to_string(workspace_root().join(path)).unwrap();
-    let schema = read("docs/audit.schema.json");
-    let source = read("supervisor/src/audit/event.rs");
-    let schema: Value = serde_json::from_str(&schema).unwrap();
-    let calls = source.split(" line.").skip(1).filter_map(|call| call.split_once('(')?.1.trim().strip_prefix('"'));
-    let written: BTreeSet<_> = calls.filter_map(|call| call.split('"').next()).chain(["time", "previous"]).collect();
-    let listed = schema["$defs"]["network"]["properties"].as_object().unwrap();
-    assert_eq!(written, listed.keys().map(String::as_str).collect(), "update docs/audit.schema.json");
 }
 
 /// Sends `count` requests in each direction, with all combinations of methods and paths.

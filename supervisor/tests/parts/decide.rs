@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use nova_audit::Reason;
-use nova_engine::input::{Direction, Input};
-use nova_supervisor::audit::{AuditSink, Record, RecordKind};
+use nova_audit::{Direction, Reason, RecordKind};
+use nova_engine::input::Input;
+use nova_supervisor::audit::{AuditSink, Record};
 use nova_supervisor::authz::{Decider, Permit};
 use nova_supervisor::policy::bundles::FeedOutcome;
 use nova_supervisor_config::{AuditConfig, Mode, NodeConfig};

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use nova_audit::Reason;
+use nova_audit::{Direction, Reason, RecordKind};
 use nova_engine::data::NodeData;
-use nova_engine::input::{Direction, Input};
+use nova_engine::input::Input;
 use nova_engine::path::CanonicalPath;
 use nova_model::host::Host;
-use nova_supervisor::audit::{Record, RecordKind};
+use nova_supervisor::audit::Record;
 use nova_supervisor::endpoint::EndpointSpec;
 use nova_supervisor::policy::bundles::FeedOutcome;
 use nova_testkit::bundles::{BundleFixture, NODE, now};

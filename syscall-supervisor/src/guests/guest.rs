@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use nova_audit::{SyscallKind, SyscallReason};
 use nova_daemon::guest::{self, GuestSocket, GuestStream, ReceiveHelloError};
 use nova_daemon::token_bucket::TokenBucket;
 use nova_daemon::unix::UnixStream;
@@ -23,9 +24,9 @@ use tokio::task::JoinSet;
 use tracing::{Instrument, Span};
 
 use crate::counters::SyscallCounters;
-use crate::decider::{LaunchError, SyscallDecider, denial, reason};
+use crate::decider::{LaunchError, SyscallDecider, denial};
 use crate::endpoints::Endpoint;
-use crate::event::SyscallOutcome;
+use crate::event::{self, SyscallOutcome};
 use crate::journal::{EventKey, Journal};
 use crate::recording::Recording;
 
@@ -98,10 +99,10 @@ impl GuestHandler {
     }
 
     /// Audits a rejected connection.
-    pub(super) fn audit_rejection(&self, reason: &'static str) {
-        tracing::debug!(reason, "rejected guest connection");
+    pub(super) fn audit_rejection(&self, reason: SyscallReason) {
+        tracing::debug!(reason = reason.as_str(), "rejected guest connection");
         self.counters.count_rejected_connection(&self.endpoint.app.key(), reason);
-        self.journal.record(EventKey::new("connection", denial(reason)), 1, |event| event);
+        self.journal.record(EventKey::new(SyscallKind::Connection, denial(reason)), 1, |event| event);
     }
 
     fn span(&self, connection_id: u64) -> Span {
@@ -117,8 +118,8 @@ impl GuestHandler {
         let stream = UnixStream::new(socket).ok()?;
         match guest::receive(stream, self.endpoint.guest.boot_token).await {
             Ok((hello, stream)) if hello.kind == HelloKind::Syscalls => return Some((stream, Span::current())),
-            Ok(_) | Err(ReceiveHelloError::Invalid) => self.audit_rejection(reason::BAD_HELLO),
-            Err(ReceiveHelloError::TokenMismatch) => self.audit_rejection(reason::WRONG_TOKEN),
+            Ok(_) | Err(ReceiveHelloError::Invalid) => self.audit_rejection(SyscallReason::BadHello),
+            Err(ReceiveHelloError::TokenMismatch) => self.audit_rejection(SyscallReason::WrongToken),
         }
 
         None
@@ -132,7 +133,7 @@ impl GuestHandler {
 
         // Any other error means that the guest has exited or will reconnect.
         if result.is_err_and(|error| error.kind() == io::ErrorKind::InvalidData) {
-            self.audit_rejection(reason::BAD_MESSAGE);
+            self.audit_rejection(SyscallReason::BadMessage);
         }
     }
 
@@ -206,12 +207,12 @@ impl GuestHandler {
         let outcome = self.decider.decide(&self.endpoint, app, call);
         let Some(recording) = &self.recording else { return outcome };
         let written = match outcome.reason {
-            reason::LOG_UNWRITABLE => recording.mark_incomplete(outcome.reason),
+            SyscallReason::LogUnwritable => recording.mark_incomplete(outcome.reason),
             _ => recording.add(call, &outcome),
         };
 
         let written = written.inspect_err(|error| tracing::debug!(%error, "failed to write the recording"));
-        written.map_or_else(|_| denial(reason::LOG_UNWRITABLE), |()| outcome)
+        written.map_or_else(|_| denial(SyscallReason::LogUnwritable), |()| outcome)
     }
 
     async fn hold(
@@ -233,7 +234,7 @@ impl GuestHandler {
         match self.decider.launch_plan(&self.endpoint, &app, arch) {
             Ok(plan) => SyscallResponse::Plan { id, plan },
             Err(LaunchError { reason, message }) => {
-                let key = EventKey { image: app.image, ..EventKey::new("start", denial(reason)) };
+                let key = EventKey { image: app.image, ..EventKey::new(SyscallKind::Start, denial(reason)) };
                 self.journal.record(key, 1, |event| event);
                 SyscallResponse::NoPlan { id, reason: message }
             }
@@ -241,26 +242,26 @@ impl GuestHandler {
     }
 
     fn audit_guest_denials(&self, call: (u32, u32), timed_out: bool, count: u64) {
-        let outcome = denial(if timed_out { reason::UNANSWERED } else { reason::REFUSED_IN_GUEST });
+        let outcome = denial(if timed_out { SyscallReason::Unanswered } else { SyscallReason::RefusedInGuest });
         if let Some(recording) = &self.recording
             && timed_out
         {
             // These syscalls have already failed in the guest, and are audited below.
-            let _ = recording.mark_incomplete(reason::UNANSWERED);
+            let _ = recording.mark_incomplete(SyscallReason::Unanswered);
         }
 
         // The count is guest-controlled, so cap it to keep the totals from overflowing.
         let count = count.min(u32::MAX.into());
         self.counters.add(&self.endpoint.app.key(), call, &outcome, count);
-        let key = EventKey { call, ..EventKey::new("syscall", outcome) };
-        self.journal.record(key, count, |event| event.with_syscall(call.0, call.1));
+        let key = EventKey { call, ..EventKey::new(SyscallKind::Syscall, outcome) };
+        self.journal.record(key, count, |event| event::with_syscall(event, call.0, call.1));
     }
 
     fn audit(&self, app: &AppIdentity, call: &PendingCall, outcome: SyscallOutcome) {
         let number = (call.arch, call.number);
         self.counters.add(&self.endpoint.app.key(), number, &outcome, 1);
         let key = EventKey { image: app.image.clone(), ..EventKey::for_call(call, outcome) };
-        self.journal.record(key, 1, |event| event.with_call(call));
+        self.journal.record(key, 1, |event| event::with_call(event, call));
     }
 }
 

@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use nova_audit::SyscallReason;
 use nova_daemon::audit::AuditLog;
 use nova_daemon::component::Component;
 use nova_daemon::error_chain::{BoxError, MultiError};
@@ -27,7 +28,7 @@ use tokio::task::AbortHandle;
 
 pub(crate) use self::guest::GuestHandler;
 use crate::counters::SyscallCounters;
-use crate::decider::{self, SyscallDecider, reason};
+use crate::decider::{self, SyscallDecider};
 use crate::denials::DenialTotals;
 use crate::endpoints::{self, Endpoint, EndpointsFile};
 use crate::journal::Journal;
@@ -271,7 +272,7 @@ async fn accept_hybrid(
         match backoff.next("a guest", || listener.accept()).await {
             AcceptOutcome::Guest(stream) => drop(accept_tx.send(stream).await),
             AcceptOutcome::WrongPeer => {
-                guest.audit_rejection(reason::WRONG_PEER);
+                guest.audit_rejection(SyscallReason::WrongPeer);
                 tokio::time::sleep(WRONG_PEER_DELAY).await;
             }
         }

@@ -1,12 +1,9 @@
 //! Rotation and the format of the audit log.
 
-use std::fs;
-
 use nova_daemon::audit::{rotations, verify_log};
 use nova_proto::hello::HelloKind;
 use nova_proto::syscalls::ExecTarget;
-use nova_testkit::{assert_matches_audit_schema, wait_until, workspace_root};
-use serde_json::Value;
+use nova_testkit::{assert_matches_audit_schema, wait_until};
 
 use crate::test_node::{GETPID, NodeOptions, POD_A, POD_B, TestNode};
 
@@ -46,18 +43,4 @@ fn records_match_schema() {
     (0..200).for_each(|index| assert_eq!(guest.exec(long_exec(index)), 0));
     node.wait_for_record(&["dropped"]);
     assert_matches_audit_schema(&node.path("syscalls.jsonl"), "connection dropped start started syscall");
-}
-
-/// Covers the fields that are too rare for [`records_match_schema`].
-#[test]
-fn schema_lists_every_event_field() {
-    let read = |path| fs::read_to_string(workspace_root().join(path)).unwrap();
-    let schema: Value = serde_json::from_str(&read("docs/audit.schema.json")).unwrap();
-
-    let source = read("syscall-supervisor/src/event.rs");
-    let body = source.split_once("struct AuditEvent {").unwrap().1.split_once("\n}").unwrap().0;
-    for field in body.lines().filter(|line| line.ends_with(',') && !line.contains("///")) {
-        let name = field.split_once(':').unwrap().0.rsplit(' ').next().unwrap();
-        assert!(schema["$defs"]["syscall"]["properties"][name].is_object(), "add {name} to docs/audit.schema.json");
-    }
 }

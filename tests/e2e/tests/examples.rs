@@ -5,8 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
-use nova_audit::Reason;
-use nova_profile::SyscallReason;
+use nova_audit::{Reason, SyscallReason};
 use nova_proto::phase::PhaseReason;
 use nova_supervisor_config::Config;
 use nova_testkit::programs::stdout_stderr;
@@ -221,12 +220,8 @@ fn documents_every_audit_reason() {
 
 #[test]
 fn documents_every_audit_field() {
-    let source = read("supervisor/src/audit/event.rs");
-    let serializer = source.split_once("fn write_line").unwrap().1.split("\n}\n").next().unwrap();
-    let mut fields =
-        literals_after(serializer, &["{{\"", "line.text(\"", "line.address(\"", "line.optional(\"", "line.value(\""]);
-    // The audit log writer adds this field to every record.
-    fields.insert("previous".to_owned());
+    let schema: serde_json::Value = serde_json::from_str(&read("docs/audit.schema.json")).unwrap();
+    let fields: BTreeSet<_> = schema["$defs"]["network"]["properties"].as_object().unwrap().keys().cloned().collect();
     assert_eq!(first_cells(&read("docs/reference/audit-log.md"), "Field"), fields);
 }
 
@@ -311,7 +306,6 @@ fn documents_syscall_keys_and_reasons() {
     let scrape =
         |file: &str, prefixes: &[&str]| literals_after(read(file).split("#[cfg(test)]").next().unwrap(), prefixes);
     let mut names = scrape("syscall-supervisor/config/src/lib.rs", &[".optional(\"", ".required(\"", "file(\""]);
-    names.extend(scrape("syscall-supervisor/src/decider.rs", &["&str = \""]));
     names.extend(variant_labels::<SyscallReason>());
     assert!(names.len() > 25, "too few names found in the source: {names:?}");
 

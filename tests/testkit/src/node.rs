@@ -501,8 +501,11 @@ pub fn assert_all_fields(records: &[Value], fields: &[(&str, &str)]) {
 
 /// Reconstructs the policy input of the decision in an audit record.
 pub fn decision_input(record: &Value) -> Value {
+    crate::audit_schema::assert_parses_without_loss(&record.to_string());
+
+    let typed = serde_json::from_value(record.clone()).unwrap();
     let input =
-        nova_engine::input::Input::from_audit_record(record).unwrap_or_else(|error| panic!("{error}: {record}"));
+        nova_engine::input::Input::from_audit_record(&typed).unwrap_or_else(|error| panic!("{error}: {record}"));
     input.map_or(Value::Null, |input| serde_json::to_value(&input).unwrap())
 }
 

@@ -17,8 +17,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use super::reader::MAX_LINE_LEN;
 use super::rotation::{decompress, first_record_time, has_final_name, rotations};
-use super::search::MAX_LINE_LEN;
 use crate::files;
 
 /// The start of a line's last field. It cannot occur inside a JSON string, where quotes are escaped.

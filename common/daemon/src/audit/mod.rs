@@ -3,12 +3,13 @@
 //! A dedicated thread writes the file and enforces its [`LogLimits`]. Busy threads batch records in a [`RecordBuffer`];
 //! others call [`AuditLog::record`]. If the disk is full or stalled, records are held in memory, and callers can check
 //! [`AuditLog::is_writable`] before performing an action that must be audited. A hash chain makes tampering detectable
-//! (see [`verify_log`]).
+//! (see [`verify_log`]). [`LogReader`] reads the lines back, and `nova-audit` defines their contents.
 
 mod chain;
 mod health;
 mod log;
 mod output;
+mod reader;
 mod retention;
 mod rotation;
 mod search;
@@ -18,10 +19,8 @@ pub use chain::{Deletion, VerifyReport, verify_log};
 pub use health::LogHealth;
 pub use log::{AuditLog, FLUSH_INTERVAL, RecordBuffer};
 pub use output::check_file_type;
+pub use reader::{LogReader, ReadLogError};
 pub use retention::LogLimits;
-pub use rotation::{decompress, rotations};
+pub use rotation::rotations;
 pub use search::{LogTail, find};
 pub use writer::LogDescription;
-
-/// Annotation of a Kubernetes Event that holds the audit record which it reports.
-pub const RECORD_ANNOTATION: &str = "nova.io/audit-record";

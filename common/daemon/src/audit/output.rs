@@ -8,10 +8,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
+use nova_audit::LogRecord;
 
 use super::chain::Chain;
 use super::health::LogHealth;
-use super::retention::{FileRecord, LogLimits};
+use super::retention::{LogLimits, rotation_record};
 use super::rotation;
 use crate::files::{self, FileError};
 
@@ -143,7 +144,7 @@ impl LogFile {
         // After a power failure, the new file must not refer to lines that never reached the disk.
         self.file.sync_data()?;
         let rotated = rotation::rename(&self.path, now)?;
-        self.enqueue_record(&FileRecord::rotated(&rotated, self.size.unwrap_or_default(), now))?;
+        self.enqueue_record(&rotation_record(&rotated, self.size.unwrap_or_default(), now))?;
         self.reopen()?;
         self.write_pending()
     }
@@ -164,7 +165,7 @@ impl LogFile {
         Ok(())
     }
 
-    fn enqueue_record(&mut self, record: &FileRecord) -> io::Result<()> {
+    fn enqueue_record(&mut self, record: &LogRecord) -> io::Result<()> {
         self.enqueue(&[serde_json::to_vec(record)?, vec![b'\n']].concat());
         Ok(())
     }

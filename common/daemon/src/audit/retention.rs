@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use serde::Serialize;
+use nova_audit::{LogRecord, RetentionLimit};
 
 use super::chain::last_hash;
 use super::rotation::{first_record_time, own_rotations};
@@ -30,16 +30,6 @@ pub struct LogLimits {
     pub retain_age: Option<Duration>,
     /// Hours after its last write during which `retain_bytes` spares a file, so that no flood deletes recent records.
     pub retain_min_hours: Option<u32>,
-}
-
-/// A record about the log's own files. `kind` is serialized first, which the verifier relies on.
-#[derive(Serialize)]
-#[serde(tag = "kind", rename_all = "snake_case")]
-pub(super) enum FileRecord {
-    /// The first record after a rotation. It ties the new file to the end of the old one, even if nothing follows.
-    Rotated { time: String, file: String, size: u64 },
-    /// Written and synced before the file is removed.
-    Deleted { time: String, file: String, size: u64, last_hash: String, reason: &'static str },
 }
 
 impl LogLimits {
@@ -81,7 +71,7 @@ impl LogLimits {
     }
 
     /// Returns the files to delete, oldest first, with their records. A file is never deleted before an older one.
-    pub(super) fn expired(&self, path: &Path, now: SystemTime) -> io::Result<Vec<(PathBuf, FileRecord)>> {
+    pub(super) fn expired(&self, path: &Path, now: SystemTime) -> io::Result<Vec<(PathBuf, LogRecord)>> {
         let mut files = Vec::new();
         let mut expired = Vec::new();
 
@@ -98,9 +88,9 @@ impl LogLimits {
             let age = age(metadata.modified()?, now);
             let is_recent = self.retain_min_hours.is_some_and(|hours| age < Duration::from_hours(hours.into()));
             let reason = if !is_recent && self.retain_bytes.is_some_and(|limit| total > limit) {
-                "retain_bytes"
+                RetentionLimit::RetainBytes
             } else if self.retain_age.is_some_and(|limit| age >= limit) {
-                "retain_days"
+                RetentionLimit::RetainDays
             } else {
                 break;
             };
@@ -108,17 +98,19 @@ impl LogLimits {
             total -= size;
             let file = file_name(&path);
             let last_hash = last_hash(&path)?;
-            expired.push((path, FileRecord::Deleted { time: timestamp(now), file, size, last_hash, reason }));
+            expired.push((
+                path,
+                LogRecord::Deleted { time: timestamp(now), file, size, last_hash, reason: reason.into() },
+            ));
         }
 
         Ok(expired)
     }
 }
 
-impl FileRecord {
-    pub(super) fn rotated(path: &Path, size: u64, now: SystemTime) -> Self {
-        Self::Rotated { time: timestamp(now), file: file_name(path), size }
-    }
+/// Returns the record of a rotation that has moved `size` bytes to `path`.
+pub(super) fn rotation_record(path: &Path, size: u64, now: SystemTime) -> LogRecord {
+    LogRecord::Rotated { time: timestamp(now), file: file_name(path), size }
 }
 
 impl Default for LogLimits {

@@ -126,7 +126,7 @@ fn parse_suffix(suffix: &str) -> Option<SystemTime> {
 ///
 /// # Errors
 /// Fails if the file cannot be read.
-pub fn decompress(file: &File) -> io::Result<Option<impl Read + use<>>> {
+pub(super) fn decompress(file: &File) -> io::Result<Option<impl Read + use<>>> {
     let mut magic = [0; 2];
     file.read_at(&mut magic, 0)?;
     if magic != GZIP_MAGIC {

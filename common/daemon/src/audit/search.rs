@@ -7,15 +7,16 @@ use std::time::{Duration, Instant};
 
 use memchr::memmem::Finder;
 use memchr::{memchr, memrchr};
+use nova_audit::Field;
 use nova_proto::admin::{AdminError, ErrorCode};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use super::reader::{BackwardScanner, MAX_LINE_LEN};
 use super::rotation::{decompress, rotations};
 use crate::admin::REQUEST_TIMEOUT;
 use crate::files;
 
-/// Maximum record length, in bytes. All fields are bounded, so a longer line is not an audit record.
-pub(super) const MAX_LINE_LEN: usize = 256 * 1024;
 /// Number of bytes searched at a time.
 const BLOCK_SIZE: u64 = 8 * 1024 * 1024;
 /// Two searches fit in the admin request timeout, so that the client always gets a response and a search never outlives
@@ -29,16 +30,23 @@ enum SearchOutcome {
     TimedOut,
 }
 
-/// Returns the newest record whose field `name` is the string `value`, from the log or its [`rotations`].
+/// Returns the newest record whose `field` is the string `value`, from the log or its [`rotations`].
 ///
 /// # Errors
-/// Fails if there is no such record, a file is unreadable, or the search times out.
-pub fn find(path: &Path, name: &str, value: &str) -> Result<Value, AdminError> {
+/// Fails if there is no such record, it is not a `T`, a file is unreadable, or the search times out.
+pub fn find<T: DeserializeOwned>(path: &Path, field: Field, value: &str) -> Result<T, AdminError> {
+    let name = field.name();
     let deadline = Instant::now() + SEARCH_TIMEOUT;
     // Rotated files are listed last, so that a concurrent rotation cannot hide one.
     for file in [path.to_owned()].into_iter().chain(std::iter::once(path).flat_map(rotations)) {
-        let (message, remedy) = match find_in_file(&file, (name, value), deadline) {
-            Ok(SearchOutcome::Found(record)) => return Ok(record),
+        let (message, remedy) = match find_in_file(&file, field, value, deadline) {
+            Ok(SearchOutcome::Found(record)) => match T::deserialize(record) {
+                Ok(record) => return Ok(record),
+                Err(error) => (
+                    format!("failed to parse the record with {name} {value:?}: {error}"),
+                    "use the release that wrote the record; if that is this release, the record was modified",
+                ),
+            },
             Ok(SearchOutcome::NotFound) => continue,
             // The file has just been rotated.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
@@ -62,9 +70,9 @@ pub fn find(path: &Path, name: &str, value: &str) -> Result<Value, AdminError> {
     ))
 }
 
-fn find_in_file(path: &Path, (name, value): (&str, &str), deadline: Instant) -> io::Result<SearchOutcome> {
+fn find_in_file(path: &Path, field: Field, value: &str, deadline: Instant) -> io::Result<SearchOutcome> {
     let file = files::open(path)?;
-    let Some(contents) = decompress(&file)? else { return find_newest(file, (name, value), BLOCK_SIZE, deadline) };
+    let Some(contents) = decompress(&file)? else { return find_newest(&file, field, value, BLOCK_SIZE, deadline) };
 
     // A gzip stream can only be read forwards.
     let finder = Finder::new(value);
@@ -76,8 +84,11 @@ fn find_in_file(path: &Path, (name, value): (&str, &str), deadline: Instant) -> 
         if Instant::now() >= deadline {
             return Ok(SearchOutcome::TimedOut);
         }
-        let record = finder.find(&line).and_then(|_| serde_json::from_slice::<Value>(&line).ok());
-        outcome = record.filter(|record| record[name] == value).map_or(outcome, SearchOutcome::Found);
+        if finder.find(&line).is_some()
+            && let Some(record) = parse_match(&line, field, value)
+        {
+            outcome = SearchOutcome::Found(record);
+        }
     }
 
     Ok(outcome)
@@ -85,48 +96,42 @@ fn find_in_file(path: &Path, (name, value): (&str, &str), deadline: Instant) -> 
 
 /// Searches backwards from the end of `file`, one block at a time, until `deadline`.
 fn find_newest(
-    mut file: File,
-    (name, value): (&str, &str),
+    file: &File,
+    field: Field,
+    value: &str,
     block_size: u64,
     deadline: Instant,
 ) -> io::Result<SearchOutcome> {
     // A fast prefilter that relies on the writer emitting no space after the colon. Matches are confirmed by parsing.
-    let needle = format!("\"{name}\":\"{value}\"");
+    let needle = format!("\"{}\":\"{value}\"", field.name());
     let finder = Finder::new(&needle);
 
-    let mut text = Vec::new();
-    let mut end = file.metadata()?.len();
-    while end > 0 {
+    let mut scanner = BackwardScanner::new(file, file.metadata()?.len(), block_size);
+    while let Some(block) = scanner.next_block()? {
         if Instant::now() >= deadline {
             return Ok(SearchOutcome::TimedOut);
         }
 
-        let start = end.saturating_sub(block_size);
-        file.seek(SeekFrom::Start(start))?;
-        text.clear();
-
-        // A line that starts in this block may end in the next one.
-        file.by_ref().take(end - start + MAX_LINE_LEN as u64).read_to_end(&mut text)?;
-        let lines = finder.find_iter(&text).filter_map(|offset| line_around(&text, offset, start == 0));
-        let parsed = lines.filter_map(|line| serde_json::from_slice::<Value>(line).ok());
-        if let Some(line) = parsed.filter(|line| line[name] == value).last() {
-            return Ok(SearchOutcome::Found(line));
+        let lines = finder.find_iter(&block).map(|offset| line_around(&block, offset));
+        if let Some(record) = lines.filter_map(|line| parse_match(line, field, value)).last() {
+            return Ok(SearchOutcome::Found(record));
         }
-
-        end = start;
     }
 
     Ok(SearchOutcome::NotFound)
 }
 
-/// Returns the line containing `offset`, or `None` if that line starts before `text`.
-fn line_around(text: &[u8], offset: usize, is_file_start: bool) -> Option<&[u8]> {
-    let line = match memrchr(b'\n', &text[..offset]) {
-        Some(end) => &text[end + 1..],
-        None if is_file_start => text,
-        None => return None,
-    };
-    Some(&line[..memchr(b'\n', line).unwrap_or(line.len())])
+/// Parses `line` if its own `field` has this value. It stays untyped, so that a match of the wrong shape is reported.
+fn parse_match(line: &[u8], field: Field, value: &str) -> Option<Value> {
+    let record: Value = serde_json::from_slice(line).ok()?;
+    (record[field.name()] == value).then_some(record)
+}
+
+/// Returns the line containing `offset`.
+fn line_around(block: &[u8], offset: usize) -> &[u8] {
+    let start = memrchr(b'\n', &block[..offset]).map_or(0, |end| end + 1);
+    let line = &block[start..];
+    &line[..memchr(b'\n', line).unwrap_or(line.len())]
 }
 
 /// A snapshot of the last lines of a log. Lines appended later are excluded.
@@ -209,7 +214,7 @@ mod tests {
     #[test]
     fn ignores_id_in_other_fields() {
         let lines = [r#"{"path":"/\"id\":\"1-1\"","id":"1-2"}"#, r#"{"input":{"id":"1-1"}}"#, r#"not json "id":"1-1""#];
-        let error = find(log(&lines).path(), "id", "1-1").unwrap_err();
+        let error = find::<Value>(log(&lines).path(), Field::Id, "1-1").unwrap_err();
         assert_eq!(error.code, ErrorCode::NotFound);
     }
 
@@ -221,7 +226,7 @@ mod tests {
         let deadline = Instant::now() + Duration::from_secs(600);
         for block_size in 1..100 {
             for (id, number) in [("1-1", 2), ("1-2", 1), ("1-3", 3)] {
-                let found = find_newest(file.reopen().unwrap(), ("id", id), block_size, deadline).unwrap();
+                let found = find_newest(file.as_file(), Field::Id, id, block_size, deadline).unwrap();
                 let SearchOutcome::Found(line) = found else {
                     unreachable!("{id} is not found in blocks of {block_size}")
                 };
@@ -240,22 +245,22 @@ mod tests {
         let mut gzip = flate2::write::GzEncoder::new(file, flate2::Compression::fast());
         gzip.write_all(b"{\"id\":\"1\",\"n\":0}\n{\"id\":\"1\",\"n\":1}\n{\"id\":\"2\",\"n\":1}\n").unwrap();
         gzip.finish().unwrap();
-        assert_eq!(find(&path, "id", "1").unwrap()["n"], 1);
-        assert_eq!(find(&path, "id", "2").unwrap()["n"], 2);
-        assert_eq!(find(&path, "id", "4").unwrap_err().code, ErrorCode::NotFound);
+        assert_eq!(find::<Value>(&path, Field::Id, "1").unwrap()["n"], 1);
+        assert_eq!(find::<Value>(&path, Field::Id, "2").unwrap()["n"], 2);
+        assert_eq!(find::<Value>(&path, Field::Id, "4").unwrap_err().code, ErrorCode::NotFound);
     }
 
     #[test]
     fn stops_at_deadline() {
         let file = log(&[r#"{"id":"1-1"}"#]);
-        let found = find_newest(file.reopen().unwrap(), ("id", "1-1"), BLOCK_SIZE, Instant::now());
+        let found = find_newest(file.as_file(), Field::Id, "1-1", BLOCK_SIZE, Instant::now());
         assert_eq!(found.unwrap(), SearchOutcome::TimedOut);
     }
 
     #[test]
     fn skips_overlong_line() {
         let file = log(&[&"x".repeat(MAX_LINE_LEN + 1), r#"{"id":"1-1"}"#]);
-        assert!(find(file.path(), "id", "1-1").is_ok());
+        assert!(find::<Value>(file.path(), Field::Id, "1-1").is_ok());
         let mut lengths = Vec::new();
         let tail = LogTail::open(file.path(), u64::MAX).unwrap();
         tail.for_each_line(|line| lengths.push(line.len())).unwrap();

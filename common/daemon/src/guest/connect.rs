@@ -14,7 +14,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::GuestStream;
-use super::hybrid::{self, FirstSender};
+use super::hybrid::{self, FirstSender, WrongPeerError};
 use crate::sys;
 use crate::unix::UnixStream;
 
@@ -58,6 +58,9 @@ pub enum DialError {
     /// The transport failed.
     #[error("failed to connect to the guest's relay")]
     Transport(#[source] io::Error),
+    /// Another user than the VMM serves the VM's socket.
+    #[error("failed to connect to the guest's relay")]
+    WrongPeer(#[source] WrongPeerError),
     /// The relay responded with a status other than `Ok`.
     #[error("relay responded with {0:?}")]
     Status(HelloStatus),
@@ -100,7 +103,8 @@ async fn connect_with_retry(address: &GuestAddress) -> Result<UnixStream, DialEr
     loop {
         match connect_transport(address, FirstSender::Host).await {
             Err(error) if sys::is_resource_exhausted(&error) => tokio::time::sleep(RETRY_DELAY).await,
-            result => return result.map_err(DialError::Transport),
+            Err(error) => return Err(error.downcast().map_or_else(DialError::Transport, DialError::WrongPeer)),
+            Ok(stream) => return Ok(stream),
         }
     }
 }

@@ -29,6 +29,14 @@ static DETACHED: LazyLock<Mutex<HashMap<PathBuf, usize>>> = LazyLock::new(Mutex:
 /// Whether any handshake is detached. This is rare, so most connections skip the lock.
 static ANY_DETACHED: AtomicBool = AtomicBool::new(false);
 
+/// The VM's socket is served by another user than its VMM.
+#[derive(Debug, thiserror::Error)]
+#[error("the VM's socket is served by uid {server_uid}, not by {expected}; check vmm_uid")]
+pub struct WrongPeerError {
+    server_uid: u32,
+    expected: u32,
+}
+
 /// The side that may send first after the handshake.
 #[derive(Clone, Copy)]
 pub(super) enum FirstSender {
@@ -59,8 +67,7 @@ async fn handshake(path: PathBuf, vmm_uid: Option<u32>, port: u32, first: FirstS
     // Kata's sockets are symlinks. Root gets no exception: its sockets are the most valuable targets.
     let server_uid = stream.peer_cred()?.uid();
     if let Some(expected) = vmm_uid.filter(|uid| *uid != server_uid) {
-        let message = format!("the VM's socket is served by uid {server_uid}, not by {expected}; check vmm_uid");
-        return Err(io::Error::new(io::ErrorKind::PermissionDenied, message));
+        return Err(io::Error::new(io::ErrorKind::PermissionDenied, WrongPeerError { server_uid, expected }));
     }
 
     stream.write_all(hybrid_connect(port).as_bytes()).await?;

@@ -20,6 +20,7 @@ use crate::unix::UnixStream;
 
 pub use connect::{DialError, GuestAddress, Transport, connect, is_gone, open};
 pub use hello::{ReceiveHelloError, receive};
+pub use hybrid::WrongPeerError;
 pub use listen::{AcceptOutcome, HybridListener};
 pub use unknown_guests::UnknownGuests;
 #[cfg(feature = "vsock")]

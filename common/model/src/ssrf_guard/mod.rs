@@ -32,8 +32,7 @@ pub enum DestinationKind {
 }
 
 /// The reason an address may not be dialed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ForbiddenReason {
     /// `0.0.0.0/8` and `::`, which reach the local host.
     Unspecified,
@@ -59,13 +58,6 @@ pub enum ForbiddenReason {
     OwnAddress,
     /// A workload on another node, which only mTLS may reach.
     NovaPod,
-}
-
-impl ForbiddenReason {
-    /// Returns the label used as the audit record's detail.
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
 }
 
 /// The SSRF guard, with optional exemptions for lab environments.

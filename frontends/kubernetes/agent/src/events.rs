@@ -16,12 +16,12 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use k8s_openapi::jiff::Timestamp;
 use kube::Api;
 use kube::api::{ObjectMeta, PostParams};
-use nova_daemon::audit::{LogTail, RECORD_ANNOTATION};
-use serde::Deserialize;
+use nova_audit::{Direction, Field, NetworkRecord, Outcome, RECORD_ANNOTATION, Reason, Record, Verdict};
+use nova_daemon::audit::LogTail;
 use tokio::time::Instant;
 
 use crate::context::Context;
-use crate::logs::Tail;
+use crate::logs::{follow_from_end, follow_from_start};
 use crate::paths::{self, INSTANCES};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -35,31 +35,6 @@ const LIMITS: [u32; 4] = [5, 40, 200, 600];
 const MAX_VALUE_LEN: usize = 200;
 /// Bytes at the end of each log that `nova-kube-agent audit` prints.
 const HISTORY_LEN: u64 = 4 << 20;
-/// Reasons that mean only that a connection ended or went unused.
-const ROUTINE_REASONS: [&str; 6] = ["aborted", "bad_hello", "done", "draining", "idle_timeout", "reset"];
-
-/// The fields of a network or syscall audit record that an Event needs.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Record {
-    #[serde(alias = "id")]
-    decision_id: String,
-    pod_uid: String,
-    tenant: String,
-    kind: String,
-    direction: String,
-    verdict: String,
-    reason: String,
-    peer: String,
-    src: String,
-    dest_dialed: Option<String>,
-    dest_host: String,
-    dest_port: u16,
-    method: String,
-    path: String,
-    call: String,
-    program: String,
-}
 
 /// Counts the Events of the current window.
 #[derive(Default)]
@@ -67,7 +42,7 @@ struct Budget(HashMap<String, u32>);
 
 /// Publishes the records that are written from now on.
 pub(crate) async fn run(context: Context) -> Infallible {
-    let mut tails: BTreeMap<_, _> = audit_logs().map(|path| (path.clone(), Tail::from_end(&path))).collect();
+    let mut readers: BTreeMap<_, _> = audit_logs().map(|path| (path.clone(), follow_from_end(path))).collect();
     let mut budget = Budget::default();
     let mut window_end = Instant::now() + WINDOW;
 
@@ -87,18 +62,21 @@ pub(crate) async fn run(context: Context) -> Infallible {
             pods.entry(uid.clone()).or_insert_with(|| (pod.endpoint.tenant.clone(), pod.name.clone()));
         }
 
-        tails = audit_logs().map(|path| (path.clone(), tails.remove(&path).unwrap_or_default())).collect();
-        for (path, tail) in &mut tails {
-            while let Ok(lines) = tail.read(path)
-                && !lines.is_empty()
-            {
+        let mut known = std::mem::take(&mut readers);
+        for path in audit_logs() {
+            let reader = known.remove(&path).unwrap_or_else(|| follow_from_start(path.clone()));
+            readers.insert(path, reader);
+        }
+
+        for reader in readers.values_mut() {
+            while let Ok(Some(lines)) = reader.read_block() {
                 for line in lines.lines() {
-                    let Some(record) = Record::parse_failure(line) else { continue };
-                    let pod = pods.get(&record.pod_uid).or_else(|| earlier_pods.get(&record.pod_uid));
+                    let Some(record) = parse_failure(line) else { continue };
+                    let pod = pods.get(record.pod_uid()).or_else(|| earlier_pods.get(record.pod_uid()));
                     let Some((namespace, name)) = pod else { continue };
 
-                    if *namespace == record.tenant && budget.take(&record) {
-                        let event = record.event(line, name, &context.options.node);
+                    if *namespace == record.tenant() && budget.take(&record) {
+                        let event = failure_event(&record, line, name, &context.options.node);
                         tokio::spawn(publish(context.client.clone(), event));
                     }
                 }
@@ -159,11 +137,11 @@ pub(crate) async fn publish(client: kube::Client, event: Event) {
 /// `nova-kube-agent audit`: prints the latest records of all supervisors, optionally only those of one namespace.
 pub(crate) fn print_history(namespace: Option<&str>) -> anyhow::Result<()> {
     let mut stdout = io::BufWriter::new(io::stdout().lock());
-    let is_selected = |record: Record| namespace.is_none_or(|namespace| record.tenant == namespace);
+    let is_selected = |record: Record| namespace.is_none_or(|namespace| record.tenant() == namespace);
     for tail in audit_logs().flat_map(|path| LogTail::open_with_rotations(&path, HISTORY_LEN)) {
         let mut selected = Vec::new();
         tail.for_each_line(|line| {
-            if serde_json::from_slice(line).is_ok_and(is_selected) {
+            if Record::parse(line).is_ok_and(is_selected) {
                 selected.extend(line.trim_ascii_end().iter().chain(b"\n"));
             }
         })?;
@@ -180,69 +158,81 @@ fn audit_logs() -> impl Iterator<Item = PathBuf> {
     dirs.map(|dir| dir.join("audit.jsonl")).chain([paths::syscall_audit_file()])
 }
 
-impl Record {
-    /// Parses a line if it reports a call that was denied or that failed.
-    fn parse_failure(line: &str) -> Option<Self> {
-        // Most lines are allowed calls. Quotes within values are escaped, so a pod cannot forge this.
-        if line.contains(r#""verdict":"allow""#) {
-            return None;
-        }
+/// Parses a line if it reports a call that was denied or that failed.
+fn parse_failure(line: &str) -> Option<Record> {
+    // Most lines are allowed calls.
+    if Field::Verdict.peek_code(line) == Some(Verdict::Allow) {
+        return None;
+    }
 
-        let record: Self = serde_json::from_str(line).ok()?;
-        if !matches!(&*record.verdict, "deny" | "would_deny" | "error") {
-            return None;
-        }
+    let record = Record::parse(line).ok()?;
+    let is_failure = matches!(record.verdict().known(), Some(Verdict::Deny | Verdict::WouldDeny | Verdict::Error));
+    if is_failure && !is_routine(&record) && !record.id().is_empty() { Some(record) } else { None }
+}
 
+/// Returns whether the record means only that a connection ended or went unused.
+fn is_routine(record: &Record) -> bool {
+    let Record::Network(record) = record else { return record.outcome() == Some(Outcome::Unused) };
+    match record.reason.known() {
+        Some(Reason::BadHello | Reason::IdleTimeout) => true,
         // The guest's own services connect while it starts and stops.
-        let is_startup =
-            record.reason == "endpoint_not_ready" && record.kind == "connection" && record.direction == "egress";
-        let is_routine = is_startup || ROUTINE_REASONS.contains(&&*record.reason) || record.decision_id.is_empty();
-        if is_routine { None } else { Some(record) }
+        Some(Reason::EndpointNotReady) => record.is_guest_link(),
+        reason => reason.is_some_and(Reason::is_hangup),
+    }
+}
+
+fn describe_call(record: &Record) -> String {
+    match record {
+        Record::Network(record) => describe_network_call(record),
+        Record::Syscall(record) if record.event.program().is_empty() => format!("syscall {}", record.event.call),
+        Record::Syscall(record) => format!("exec of {}", sanitize(record.event.program())),
+        Record::Log(_) => String::new(),
+    }
+}
+
+fn describe_network_call(record: &NetworkRecord) -> String {
+    let method = sanitize(&record.method);
+    let path = sanitize(&record.path);
+    let request = if path.starts_with('/') { format!(" ({method} {path})") } else { String::new() };
+
+    if record.direction == Direction::Ingress {
+        let peer = sanitize(&record.peer);
+        let address = record.src.rsplit_once(':').map_or("", |(address, _)| address);
+        let caller = if peer.is_empty() { address } else { &peer };
+        return format!("call from {caller} to port {}{request}", record.dest_port.unwrap_or_default());
     }
 
-    fn describe_call(&self) -> String {
-        let peer = sanitize(&self.peer);
-        let host = sanitize(self.dest_dialed.as_ref().unwrap_or(&self.dest_host));
-        let method = sanitize(&self.method);
-        let path = sanitize(&self.path);
-        let program = sanitize(&self.program);
-        let request = if path.starts_with('/') { format!(" ({method} {path})") } else { String::new() };
+    let destination = match record.dest_port {
+        _ if !record.dest_dialed.is_empty() => sanitize(&record.dest_dialed),
+        Some(port) => format!("{}:{port}", sanitize(&record.dest_host)),
+        None => sanitize(&record.dest_host),
+    };
+    format!("call to {destination}{request}")
+}
 
-        match &*self.direction {
-            "ingress" => {
-                let address = self.src.rsplit_once(':').map_or("", |(address, _)| address);
-                let caller = if peer.is_empty() { address } else { &peer };
-                format!("call from {caller} to port {}{request}", self.dest_port)
-            }
-            "egress" if self.dest_dialed.is_some() || self.dest_port == 0 => format!("call to {host}{request}"),
-            "egress" => format!("call to {host}:{}{request}", self.dest_port),
-            _ if program.is_empty() => format!("syscall {}", self.call),
-            _ => format!("exec of {program}"),
-        }
-    }
+fn failure_event(record: &Record, line: &str, pod: &str, node: &str) -> Event {
+    let (event_reason, summary) = match record.verdict().known() {
+        Some(Verdict::Deny) => ("CallDenied", "Denied"),
+        Some(Verdict::WouldDeny) => ("CallWouldBeDenied", "Would deny"),
+        _ => ("CallFailed", "Failed"),
+    };
 
-    fn event(&self, line: &str, pod: &str, node: &str) -> Event {
-        let Self { tenant, reason, decision_id, .. } = self;
-        let (event_reason, summary) = match &*self.verdict {
-            "deny" => ("CallDenied", "Denied"),
-            "would_deny" => ("CallWouldBeDenied", "Would deny"),
-            _ => ("CallFailed", "Failed"),
-        };
+    let tenant = record.tenant();
+    let call = describe_call(record);
+    let reason = record.reason_label();
+    let note = format!("{summary} {call}: {reason}; see `nova why --namespace={tenant} {}`", record.id());
 
-        let call = self.describe_call();
-        let note = format!("{summary} {call}: {reason}; see `nova why --namespace={tenant} {decision_id}`");
-
-        let mut event = pod_warning(node, [tenant, pod, &self.pod_uid], event_reason, note);
-        event.metadata.annotations = Some([(RECORD_ANNOTATION.to_owned(), line.to_owned())].into());
-        event
-    }
+    let mut event = pod_warning(node, [tenant, pod, record.pod_uid()], event_reason, note);
+    event.metadata.annotations = Some([(RECORD_ANNOTATION.to_owned(), line.to_owned())].into());
+    event
 }
 
 impl Budget {
     /// Counts an Event for `record`, unless that would exceed a limit. The limits also bound the size of the map.
     fn take(&mut self, record: &Record) -> bool {
-        let Record { pod_uid, tenant, reason, .. } = record;
-        let call = format!("{pod_uid} {reason} {}", record.describe_call());
+        let pod_uid = record.pod_uid();
+        let tenant = record.tenant();
+        let call = format!("{pod_uid} {} {}", record.reason_label(), describe_call(record));
         let keys = [call, format!("pod {pod_uid}"), format!("namespace {tenant}"), String::new()];
 
         let has_room = keys.iter().zip(LIMITS).all(|(key, limit)| self.0.get(key).is_none_or(|count| *count < limit));
@@ -273,13 +263,13 @@ mod tests {
             "decision_id": "abc-1", "pod_uid": pod, "tenant": "shop", "direction": "egress", "verdict": verdict,
             "reason": "no_grant", "dest_host": "a.test", "dest_port": 80, "method": "GET", "path": path,
         });
-        Record::parse_failure(&record.to_string())
+        parse_failure(&record.to_string())
     }
 
     #[test]
     fn event_note_is_escaped_and_bounded() {
         assert!(denial("a", "allow", "/").is_none());
-        let note = |path: &str| denial("a", "deny", path).unwrap().event("", "web", "node").note.unwrap();
+        let note = |path: &str| failure_event(&denial("a", "deny", path).unwrap(), "", "web", "node").note.unwrap();
         let expected = "Denied call to a.test:80 (GET /\\u{1b}): no_grant; see `nova why --namespace=shop abc-1`";
         assert_eq!(note("/\x1b"), expected);
         assert!(note(&format!("/{}", r#""verdict":"allow""#.repeat(400))).len() < 1024);

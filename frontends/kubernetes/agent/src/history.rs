@@ -7,23 +7,15 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use anyhow::{Context, ensure};
+use nova_audit::{LogRecord, Record};
 use nova_daemon::audit::{LogTail, rotations};
-use serde::Deserialize;
 
 use crate::paths::{self, INSTANCES};
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Record {
-    kind: String,
-    tenant: String,
-    workload: String,
-}
 
 pub(crate) fn print(namespace: &str) -> anyhow::Result<()> {
     let mut stdout = io::BufWriter::new(io::stdout().lock());
     for instance in INSTANCES {
-        copy(&paths::instance_state(instance), &mut stdout, |record| record.tenant == namespace)?;
+        copy(&paths::instance_state(instance), &mut stdout, |record| record.tenant() == namespace)?;
     }
 
     let suffix = paths::dedicated_name(namespace, "");
@@ -32,7 +24,7 @@ pub(crate) fn print(namespace: &str) -> anyhow::Result<()> {
         let Some(workload) = name.strip_suffix(&suffix) else { continue };
 
         // A dedicated supervisor is trusted only for its own workload.
-        let is_own = |record: &Record| record.tenant == namespace && record.workload == workload;
+        let is_own = |record: &Record| record.tenant() == namespace && record.workload() == workload;
         copy(&paths::dedicated_state(&name), &mut stdout, is_own)?;
     }
 
@@ -53,11 +45,15 @@ fn copy(dir: &Path, output: &mut impl Write, is_selected: impl Fn(&Record) -> bo
     let mut written = Ok(());
     for file in files {
         let read = file.for_each_line(|line| {
-            let record: Record = serde_json::from_slice(line).unwrap_or_default();
-            let is_gap = record.kind == "torn" || (is_first && record.kind == "rotated");
+            let is_copied = match Record::parse(line) {
+                Ok(Record::Log(LogRecord::Torn { .. })) => true,
+                Ok(Record::Log(LogRecord::Rotated { .. })) => is_first,
+                Ok(record) => is_selected(&record),
+                Err(_) => false,
+            };
             is_first = false;
 
-            if written.is_ok() && (is_gap || is_selected(&record)) {
+            if written.is_ok() && is_copied {
                 written = output.write_all(&[line.trim_ascii_end(), b"\n"].concat());
             }
         });
@@ -84,7 +80,7 @@ mod tests {
 
         let copied = || {
             let mut output = Vec::new();
-            copy(dir.path(), &mut output, |record| record.tenant == "shop").unwrap();
+            copy(dir.path(), &mut output, |record| record.tenant() == "shop").unwrap();
             String::from_utf8(output).unwrap()
         };
         assert_eq!(copied(), [OWN, OWN].concat());

@@ -4,32 +4,23 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use nova_agent::Agent;
-use nova_daemon::files::{self, parent_dir};
+use nova_daemon::audit::LogReader;
+use nova_daemon::files::parent_dir;
 
 use crate::paths::{self, INSTANCES};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum bytes read from one file per poll.
-const MAX_READ_LEN: usize = 256 << 10;
 /// Size at which a child's log is truncated, because it is on tmpfs.
 const MAX_LOG_LEN: u64 = 1 << 20;
 /// Total size of the rotated files of each audit log, in bytes.
 pub(crate) const AUDIT_RETAIN_BYTES: u32 = 256 << 20;
 /// Time for which the audit log of a dedicated supervisor is kept after its last record and its last pod.
 const DEDICATED_RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
-
-/// Follows a file across rotation and truncation, starting at its beginning.
-#[derive(Default)]
-pub(crate) struct Tail {
-    file: Option<File>,
-    offset: u64,
-}
 
 /// Returns the audit logs of the running network supervisors.
 pub(crate) fn audit_files(agent: &Agent) -> Vec<PathBuf> {
@@ -39,17 +30,31 @@ pub(crate) fn audit_files(agent: &Agent) -> Vec<PathBuf> {
 }
 
 pub(crate) async fn run(agent: Arc<Agent>) -> Infallible {
-    let mut tails = BTreeMap::<PathBuf, Tail>::new();
+    let mut readers = BTreeMap::<PathBuf, LogReader>::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
 
         let logs = child_logs(&agent);
-        tails.retain(|path, _| logs.contains_key(path));
+        readers.retain(|path, _| logs.contains_key(path));
         for (path, child) in logs {
-            forward(tails.entry(path.clone()).or_default(), &path, &child);
+            let reader = readers.entry(path.clone()).or_insert_with(|| follow_from_start(path));
+            forward(reader, &child);
         }
 
         remove_expired(&audit_files(&agent));
+    }
+}
+
+/// Follows a log that a child writes, and whose directory it may control.
+pub(crate) fn follow_from_start(path: PathBuf) -> LogReader {
+    LogReader::from_start(path).skip_missed_files()
+}
+
+/// Like [`follow_from_start`], but omits the lines that are already there.
+pub(crate) fn follow_from_end(path: PathBuf) -> LogReader {
+    match LogReader::open(path.clone()) {
+        Ok(reader) => reader.skip_missed_files(),
+        Err(_) => follow_from_start(path),
     }
 }
 
@@ -69,15 +74,16 @@ fn supervisor_log(name: &str) -> PathBuf {
     Path::new(paths::AGENT_RUN).join(format!("supervisors/{name}.log"))
 }
 
-fn forward(tail: &mut Tail, path: &Path, child: &str) {
-    for line in tail.read(path).unwrap_or_default().lines() {
+fn forward(reader: &mut LogReader, child: &str) {
+    let block = reader.read_block().ok().flatten().unwrap_or_default();
+    for line in block.lines() {
         let _ = writeln!(io::stderr(), "[{child}] {}", line.replace(char::is_control, " "));
     }
 
-    if fs::metadata(path).is_ok_and(|meta| meta.len() > MAX_LOG_LEN) {
+    if fs::metadata(reader.path()).is_ok_and(|meta| meta.len() > MAX_LOG_LEN) {
         // Children append, so their next line starts the file.
-        let _ = File::create(path);
-        tail.offset = 0;
+        let _ = File::create(reader.path());
+        reader.rewind();
     }
 }
 
@@ -97,65 +103,4 @@ fn remove_expired(in_use: &[PathBuf]) {
 fn is_recent(path: &Path) -> bool {
     let Ok(modified) = fs::symlink_metadata(path).and_then(|meta| meta.modified()) else { return false };
     modified.elapsed().unwrap_or_default() < DEDICATED_RETENTION
-}
-
-impl Tail {
-    /// Starts at the current end of `path`.
-    pub(crate) fn from_end(path: &Path) -> Self {
-        Self { file: None, offset: fs::metadata(path).map_or(0, |meta| meta.len()) }
-    }
-
-    /// Returns the complete lines that were added to `path` since the last call.
-    pub(crate) fn read(&mut self, path: &Path) -> io::Result<String> {
-        let file = match &self.file {
-            Some(file) => file,
-            None => self.file.insert(files::open(path)?),
-        };
-
-        let meta = file.metadata()?;
-        if meta.len() < self.offset {
-            self.offset = 0;
-        }
-
-        let unread = usize::try_from(meta.len() - self.offset).unwrap_or(usize::MAX);
-        let mut bytes = vec![0; unread.min(MAX_READ_LEN)];
-        file.read_exact_at(&mut bytes, self.offset)?;
-
-        match bytes.iter().rposition(|byte| *byte == b'\n') {
-            Some(end) => bytes.truncate(end + 1),
-            // A line that fills the buffer is split, or it would never be read.
-            None if bytes.len() == MAX_READ_LEN => {}
-            None => bytes.clear(),
-        }
-        self.offset += bytes.len() as u64;
-
-        if bytes.is_empty() && fs::metadata(path).is_ok_and(|current| current.ino() != meta.ino()) {
-            *self = Self::default();
-        }
-
-        Ok(String::from_utf8_lossy(&bytes).into_owned())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn append(path: &Path, text: &str) {
-        File::options().create(true).append(true).open(path).unwrap().write_all(text.as_bytes()).unwrap();
-    }
-
-    #[test]
-    fn tail_reads_each_line_once_across_rotation() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("audit.jsonl");
-        let mut tail = Tail::default();
-        append(&path, "one\ntw");
-        assert_eq!(tail.read(&path).unwrap(), "one\n");
-
-        append(&path, "o\n");
-        fs::rename(&path, dir.path().join("audit.jsonl.1")).unwrap();
-        append(&path, "three\n");
-        assert_eq!((0..4).map(|_| tail.read(&path).unwrap()).collect::<String>(), "two\nthree\n");
-    }
 }

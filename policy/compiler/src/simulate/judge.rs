@@ -1,12 +1,12 @@
 //! Compares the policy decision in one audit record with the decision of the proposed rules.
 
+use nova_audit::{Direction, NetworkRecord, Phase, Reason};
 use nova_engine::data::NodeData;
 use nova_engine::decision::{Decision, DecisionReason};
-use nova_engine::input::{Direction, Input, LOCAL_CA, McpMessage, Phase};
+use nova_engine::input::{Input, LOCAL_CA, McpMessage};
 use nova_engine::reference;
 use nova_model::DEV_TRUST_DOMAIN;
 use serde::Serialize;
-use serde_json::Value;
 
 /// The reason why a record cannot be compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -54,7 +54,7 @@ pub(super) struct Comparison {
 }
 
 /// Decides a recorded call with `data`, the proposed rules compiled for all workloads.
-pub(super) fn compare(data: &NodeData, record: &Value) -> Result<Comparison, Unjudged> {
+pub(super) fn compare(data: &NodeData, record: &NetworkRecord) -> Result<Comparison, Unjudged> {
     let (mut input, was_allowed) = recorded_decision(record)?;
     if !data.workloads.contains_key(input.workload()) {
         return Err(Unjudged::UnknownWorkload);
@@ -66,7 +66,7 @@ pub(super) fn compare(data: &NodeData, record: &Value) -> Result<Comparison, Unj
     let mut proposed = decide(data, &input);
     if input.direction() == Direction::Egress && proposed.reason == DecisionReason::NeedsOpaqueGrant {
         // The supervisor would accept the tunnel and inspect it.
-        if record["reason"] != "no_grant" {
+        if record.reason != Reason::NoGrant {
             return Err(Unjudged::UnseenRequests);
         }
         input = input.connect();
@@ -87,20 +87,19 @@ pub(super) fn compare(data: &NodeData, record: &Value) -> Result<Comparison, Unj
 }
 
 /// Returns the input and whether the policy allowed it. `verdict` does not say, because later stages overwrite it.
-fn recorded_decision(record: &Value) -> Result<(Input, bool), Unjudged> {
-    let reason = record["reason"].as_str().unwrap_or_default();
+fn recorded_decision(record: &NetworkRecord) -> Result<(Input, bool), Unjudged> {
     let input = match Input::from_audit_record(record) {
-        Ok(Some(input)) if reason != "engine_error" => input,
-        Ok(None) if record["phase"].is_string() => return Err(Unjudged::InvalidInput),
+        Ok(Some(input)) if record.reason != Reason::EngineError => input,
+        Ok(None) if !record.phase.is_absent() => return Err(Unjudged::InvalidInput),
         Ok(_) => return Err(Unjudged::NoDecision),
         Err(_) => return Err(Unjudged::InvalidInput),
     };
 
-    Ok(match (input.phase(), reason) {
+    Ok(match (input.phase(), record.reason.known()) {
         // The app sent TLS into a tunnel that had been denied as an opaque stream.
-        (Phase::Connect, "needs_opaque_grant" | "app_tls_to_workload") => (input.opaque(), false),
-        (Phase::Connect, _) => (input, reason != "no_grant"),
-        _ => (input, record["rule"].is_string()),
+        (Phase::Connect, Some(Reason::NeedsOpaqueGrant | Reason::AppTlsToWorkload)) => (input.opaque(), false),
+        (Phase::Connect, _) => (input, record.reason != Reason::NoGrant),
+        _ => (input, !record.rule.is_empty()),
     })
 }
 
@@ -143,14 +142,14 @@ fn callee_workload(input: &Input) -> Option<(&str, &str)> {
 
 /// Returns whether a rule reads more of a token than the record has. The supervisor verifies tokens only on ports with
 /// a token rule, and records only the claims that those rules read.
-fn needs_unseen_token(data: &NodeData, input: &Input, record: &Value) -> bool {
+fn needs_unseen_token(data: &NodeData, input: &Input, record: &NetworkRecord) -> bool {
     if input.direction() != Direction::Ingress || input.phase() != Phase::Request {
         return false;
     }
 
     let rules = reference::candidates(data, &input.connect());
     rules.iter().filter_map(|rule| rule.jwt.as_ref()).any(|required| match input.token() {
-        None => record["reason"] != "token_missing",
+        None => record.reason != Reason::TokenMissing,
         Some(token) => {
             *token.issuer == *required.issuer && required.claims.keys().any(|name| token.claim(name).is_empty())
         }
@@ -158,8 +157,8 @@ fn needs_unseen_token(data: &NodeData, input: &Input, record: &Value) -> bool {
 }
 
 /// Returns whether port 80 may now decide the request. One without a port is recorded with 443 if 80 has no rule.
-fn may_use_port_80(data: &NodeData, input: &Input, record: &Value) -> bool {
-    let may_lack_port = record["upgraded"] == true || record["reason"] == "no_grant";
+fn may_use_port_80(data: &NodeData, input: &Input, record: &NetworkRecord) -> bool {
+    let may_lack_port = record.upgraded || record.reason == Reason::NoGrant;
     let has_rule = |host| decide(data, &Input::egress_connect(input.workload(), host, 80)).allow;
     input.phase() == Phase::Request
         && input.dest_port() == Some(443)

@@ -8,13 +8,13 @@ use std::collections::hash_map::RandomState;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::BuildHasher;
 
+use nova_audit::{LogRecord, NetworkRecord, Phase, Record, RecordKind};
 use nova_daemon::report::Report;
 use nova_daemon::terminal::escape;
 use nova_engine::data::NodeData;
-use nova_engine::input::{Input, Phase};
+use nova_engine::input::Input;
 use nova_model::Table;
 use serde::{Serialize, Serializer};
-use serde_json::Value;
 
 use self::judge::Comparison;
 pub use self::judge::Unjudged;
@@ -99,28 +99,41 @@ impl Simulation {
         }
 
         let compiled = Compiled::new(rules, &table);
-        let (open_streams, hasher, outcome) = Default::default();
         let policy = compiled.node_data("");
-        (Self { policy, open_streams, hasher, outcome }, compiled.report())
+        let simulation =
+            Self { policy, open_streams: HashSet::new(), hasher: RandomState::new(), outcome: Outcome::default() };
+        (simulation, compiled.report())
     }
 
     /// Replays one line of an audit log.
     pub fn replay(&mut self, line: &[u8]) {
         self.outcome.records += 1;
-        let record: Value = serde_json::from_slice(line).unwrap_or_default();
-        let id = self.hasher.hash_one(record["decision_id"].as_str());
-        match record["kind"].as_str().unwrap_or_default() {
-            "summary" => self.skip(Unjudged::Summarized, &record, record["count"].as_u64().unwrap_or(1)),
-            "rotated" | "deleted" => {}
-            "close" | "lost" if self.open_streams.remove(&id) => {}
+        let record: NetworkRecord = serde_json::from_slice(line).unwrap_or_default();
+        let Some(kind) = record.kind.known() else {
+            if !matches!(Record::parse(line), Ok(Record::Log(LogRecord::Rotated { .. } | LogRecord::Deleted { .. }))) {
+                self.skip(Unjudged::Unreadable, &record, 1);
+            }
+            return;
+        };
+
+        let id = self.hasher.hash_one(&record.decision_id);
+        match kind {
+            RecordKind::Summary => self.skip(Unjudged::Summarized, &record, record.count.unwrap_or(1)),
             // A guest's connection to the proxy is not a call. Each request on it has its own record.
-            "connection" if record["direction"] == "egress" && record["phase"].is_null() => {}
-            "open" if self.open_streams.len() < MAX_OPEN_STREAMS => {
-                self.open_streams.insert(id);
+            RecordKind::Connection if record.is_guest_link() && record.phase.is_absent() => {}
+            RecordKind::Connection | RecordKind::Request => self.judge(&record),
+            RecordKind::Open => {
+                if self.open_streams.len() < MAX_OPEN_STREAMS {
+                    self.open_streams.insert(id);
+                }
                 self.judge(&record);
             }
-            "open" | "close" | "lost" | "connection" | "request" => self.judge(&record),
-            _ => self.skip(Unjudged::Unreadable, &record, 1),
+            RecordKind::Close | RecordKind::Lost => {
+                let was_counted = self.open_streams.remove(&id);
+                if !was_counted {
+                    self.judge(&record);
+                }
+            }
         }
     }
 
@@ -129,7 +142,7 @@ impl Simulation {
         self.outcome
     }
 
-    fn judge(&mut self, record: &Value) {
+    fn judge(&mut self, record: &NetworkRecord) {
         let Comparison { input, was_allowed, proposed } = match judge::compare(&self.policy, record) {
             Ok(comparison) => comparison,
             Err(cause) => return self.skip(cause, record, 1),
@@ -144,11 +157,10 @@ impl Simulation {
             self.skip(Unjudged::UnseenRequests, record, 1);
         }
 
-        let recorded = |field: &str| record[field].as_str().unwrap_or_default();
         let (changes, call) = if was_allowed {
-            (&mut self.outcome.newly_denied, Call::new(&input, proposed.reason.as_str(), recorded("rule")))
+            (&mut self.outcome.newly_denied, Call::new(&input, proposed.reason.as_str(), &record.rule))
         } else {
-            (&mut self.outcome.newly_allowed, Call::new(&input, recorded("reason"), &proposed.rule_id))
+            (&mut self.outcome.newly_allowed, Call::new(&input, record.reason.as_str(), &proposed.rule_id))
         };
 
         changes.count += 1;
@@ -157,7 +169,7 @@ impl Simulation {
         }
     }
 
-    fn skip(&mut self, cause: Unjudged, record: &Value, count: u64) {
+    fn skip(&mut self, cause: Unjudged, record: &NetworkRecord, count: u64) {
         self.outcome.unjudged.entry(cause).or_default().add(record, count, None);
     }
 }
@@ -185,10 +197,10 @@ impl Call {
 }
 
 impl Tally {
-    fn add(&mut self, record: &Value, count: u64, path: Option<&str>) {
+    fn add(&mut self, record: &NetworkRecord, count: u64, path: Option<&str>) {
         self.count = self.count.saturating_add(count);
         if self.example_id.is_empty() {
-            self.example_id = sanitize(record["decision_id"].as_str().unwrap_or_default());
+            self.example_id = sanitize(&record.decision_id);
         }
         if self.example_paths.len() < MAX_EXAMPLE_PATHS {
             self.example_paths.extend(path.map(sanitize));

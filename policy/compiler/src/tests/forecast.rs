@@ -63,6 +63,7 @@ fn forecast_allows_only_calls_that_would_work() {
         ("api.test", "client_rejected_ca", "", Unknown, "client_rejected_ca"),
     ] {
         let record = json!({"verdict": "deny", "reason": reason, "detail": detail, "dest_addr": "10.1.2.3:443"});
+        let record = serde_json::from_value(record).unwrap();
         let now = forecast(&policy, &input(&policy, call), &record);
         assert!(now.verdict == verdict && now.hint.contains(hint), "{call} after {reason}: {now:?}");
     }
@@ -71,7 +72,7 @@ fn forecast_allows_only_calls_that_would_work() {
 #[test]
 fn app_tls_needs_tcp_port() {
     let rules = "rules: [{id: db, tenant: t, from: {workload: x}, to: {workload: db, port: main}}]";
-    let record = json!({"verdict": "deny", "reason": "app_tls_to_workload"});
+    let record = serde_json::from_value(json!({"verdict": "deny", "reason": "app_tls_to_workload"})).unwrap();
     let url: Query = "x -> https://db.t.nova:8443/".parse().unwrap();
 
     for (protocol, verdict) in [("tcp", Allow), ("http", Deny)] {

@@ -4,11 +4,12 @@
 
 use std::net::IpAddr;
 
+use nova_audit::Direction;
 use nova_model::yaml::{Map, Reader};
 use serde_json::json;
 
 use super::{Block, Check, Condition, ConditionScope, DestinationKind, Key, RuleEntry, UNMATCHED_ADDR};
-use crate::input::{Direction, Input};
+use crate::input::Input;
 
 const KEYS: [Key; 1] = [Key { name: "cidr", schema: || json!({"$ref": "#/$defs/cidr"}) }];
 

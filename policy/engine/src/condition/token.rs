@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use nova_audit::Phase;
 use nova_model::yaml::{Map, Node, Reader, Value};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::{Block, Check, Condition, ConditionScope, Key, RuleEntry, StringSet, join, set_contains};
-use crate::input::{Input, Phase, Token};
+use crate::input::{Input, Token};
 
 /// Maximum number of claims per rule, and of values per claim.
 const MAX_CLAIMS: usize = 16;

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use nova_audit::Direction;
 use nova_model::host::{Host, HostKind};
 use nova_model::{Ceiling, Mode, Protocol};
 use nova_proto::ids::SpiffeId;
 use serde::{Deserialize, Serialize};
 
 use super::{ANY_HOST, AppCredentials, EgressTarget, NodeData, UpstreamTls};
-use crate::input::{Direction, Input};
+use crate::input::Input;
 
 /// The rule ID of a call that only its tenant's audit mode allows. No rule can have it.
 pub const AUDIT_RULE: &str = "@audit";

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::num::NonZeroU32;
 use std::sync::{Arc, OnceLock};
 
+use nova_audit::{Direction, Phase};
 use regorus::Value;
 use regorus::languages::rego::compiler::Compiler;
 use regorus::rvm::program::Program;
@@ -17,7 +18,7 @@ use regorus::utils::limits::ExecutionTimerConfig;
 
 use super::{EVALUATION_TIMEOUT, Engine, EngineInstance, LoadError};
 use crate::decision::{Decision, DecisionReason};
-use crate::input::{Direction, Input, Phase};
+use crate::input::Input;
 use crate::modules::is_built_in;
 
 const ENTRY_POINTS: [&str; 5] = [

@@ -1,10 +1,8 @@
 //! Predicts whether a recorded call would succeed now. The policy's verdict is not enough, because later stages also
 //! reject calls: TLS handling, the SSRF guard, credential injection and the upstream itself.
 
-use std::net::IpAddr;
-
+use nova_audit::{Code, DetailCode, NetworkRecord, Reason, Verdict};
 use serde::Serialize;
-use serde_json::Value;
 
 use super::hints::{TLS_HINT, intercepts, is_http_port, targets};
 use crate::data::{EgressTarget, UpstreamTls};
@@ -19,7 +17,7 @@ pub struct Forecast {
     /// Whether the call would succeed.
     pub verdict: ForecastVerdict,
     /// The audit reason that it would get, or that it got last time if the verdict is unknown.
-    pub reason: String,
+    pub reason: Code<Reason>,
     /// ID of the rule that matches, if any.
     pub rule: String,
     /// The obstacle, in terms of the rule language.
@@ -40,36 +38,55 @@ pub enum ForecastVerdict {
 }
 
 /// A verdict other than `Allow`, with its reason and hint.
-type Obstacle<'a> = (ForecastVerdict, &'a str, String);
+struct Obstacle {
+    verdict: ForecastVerdict,
+    reason: Code<Reason>,
+    hint: String,
+}
+
+impl Obstacle {
+    fn deny(reason: impl Into<Code<Reason>>, hint: String) -> Self {
+        Self { verdict: ForecastVerdict::Deny, reason: reason.into(), hint }
+    }
+
+    fn unknown(reason: impl Into<Code<Reason>>, hint: String) -> Self {
+        Self { verdict: ForecastVerdict::Unknown, reason: reason.into(), hint }
+    }
+}
 
 /// Predicts the outcome of `input` under `policy`, given the audit `record` of an earlier attempt.
-pub fn forecast(policy: &Policy, input: &Input, record: &Value) -> Forecast {
+pub fn forecast(policy: &Policy, input: &Input, record: &NetworkRecord) -> Forecast {
     let explanation = super::explain(policy, input);
     let decision = &explanation.decision;
     let obstacle = match decision.reason {
         DecisionReason::NeedsOpaqueGrant => match tunnel_obstacle(policy, input) {
-            denial @ Some((ForecastVerdict::Deny, ..)) => denial,
+            denial @ Some(Obstacle { verdict: ForecastVerdict::Deny, .. }) => denial,
             other => recorded_obstacle(policy, input, decision, record).or(other),
         },
-        DecisionReason::NeedsMcpMessage => recorded_obstacle(policy, input, decision, record).or_else(|| {
-            Some((ForecastVerdict::Unknown, "connect", "each MCP message is decided separately".to_owned()))
-        }),
-        reason if !decision.allow => Some((ForecastVerdict::Deny, reason.as_str(), explanation.hint.clone())),
+        DecisionReason::NeedsMcpMessage => recorded_obstacle(policy, input, decision, record)
+            .or_else(|| Some(Obstacle::unknown(Reason::Connect, "each MCP message is decided separately".to_owned()))),
+        reason if !decision.allow => Some(Obstacle::deny(Reason::from(reason), explanation.hint.clone())),
         _ => tls_obstacle(policy, input, record).or_else(|| recorded_obstacle(policy, input, decision, record)),
     };
 
-    let (verdict, reason, hint) = obstacle.unwrap_or_else(|| match decision.allow {
-        true => (ForecastVerdict::Allow, decision.reason.as_str(), explanation.hint.clone()),
-        false => (ForecastVerdict::Allow, "connect", String::new()),
-    });
-    Forecast { verdict, reason: reason.to_owned(), rule: decision.rule_id.to_string(), hint }
+    let rule = decision.rule_id.to_string();
+    if let Some(Obstacle { verdict, reason, hint }) = obstacle {
+        return Forecast { verdict, reason, rule, hint };
+    }
+
+    let verdict = ForecastVerdict::Allow;
+    if decision.allow {
+        Forecast { verdict, reason: Code::Known(decision.reason.into()), rule, hint: explanation.hint }
+    } else {
+        Forecast { verdict, reason: Reason::Connect.into(), rule, hint: String::new() }
+    }
 }
 
 /// Judges a tunnel to a destination that has only rules with an `http` block. The supervisor opens it and inspects it.
-fn tunnel_obstacle(policy: &Policy, input: &Input) -> Option<Obstacle<'static>> {
+fn tunnel_obstacle(policy: &Policy, input: &Input) -> Option<Obstacle> {
     let is_https = |target: &EgressTarget| matches!(target, EgressTarget::External { tls: UpstreamTls::Originate, .. });
     if targets(policy, input).any(is_https) && !intercepts(policy, input) {
-        return Some((ForecastVerdict::Deny, "needs_opaque_grant", TLS_HINT.to_owned()));
+        return Some(Obstacle::deny(Reason::NeedsOpaqueGrant, TLS_HINT.to_owned()));
     }
 
     let rules = reference::candidates(policy.data(), input);
@@ -77,13 +94,13 @@ fn tunnel_obstacle(policy: &Policy, input: &Input) -> Option<Obstacle<'static>> 
         .iter()
         .any(|rule| rule.mcp.is_none() && rule.methods.contains_key("*") && rule.prefix.iter().any(|path| path == "/"));
     let hint = "the connection is accepted, and each HTTP request in it is decided separately";
-    (!allows_all).then(|| (ForecastVerdict::Unknown, "connect", hint.to_owned()))
+    (!allows_all).then(|| Obstacle::unknown(Reason::Connect, hint.to_owned()))
 }
 
 /// Checks that the policy accepts the app's TLS, if the app used it.
-fn tls_obstacle(policy: &Policy, input: &Input, record: &Value) -> Option<Obstacle<'static>> {
-    let was_refused = record["reason"] == "needs_opaque_grant" || record["reason"] == "app_tls_to_workload";
-    if !was_refused && record["intercepted"] != true {
+fn tls_obstacle(policy: &Policy, input: &Input, record: &NetworkRecord) -> Option<Obstacle> {
+    let was_refused = record.reason == Reason::NeedsOpaqueGrant || record.reason == Reason::AppTlsToWorkload;
+    if !was_refused && !record.intercepted {
         return None;
     }
 
@@ -96,27 +113,20 @@ fn tls_obstacle(policy: &Policy, input: &Input, record: &Value) -> Option<Obstac
     if is_http_port(policy, input) {
         let hint = "call the workload with http://, set its port's protocol to tcp, or use rules with an http block \
                     and `tls: intercept`";
-        Some((ForecastVerdict::Deny, "app_tls_to_workload", hint.to_owned()))
+        Some(Obstacle::deny(Reason::AppTlsToWorkload, hint.to_owned()))
     } else if is_opaque {
         None
     } else {
-        Some((ForecastVerdict::Deny, "needs_opaque_grant", TLS_HINT.to_owned()))
+        Some(Obstacle::deny(Reason::NeedsOpaqueGrant, TLS_HINT.to_owned()))
     }
 }
 
 /// Checks whether the cause of a recorded failure remains.
-fn recorded_obstacle<'a>(
-    policy: &Policy,
-    input: &Input,
-    decision: &Decision,
-    record: &'a Value,
-) -> Option<Obstacle<'a>> {
-    let text = |field: &str| record[field].as_str().unwrap_or_default();
-    let reason = text("reason");
-    let detail = text("detail");
+fn recorded_obstacle(policy: &Policy, input: &Input, decision: &Decision, record: &NetworkRecord) -> Option<Obstacle> {
+    let NetworkRecord { reason, detail, .. } = record;
     let rule = &*decision.rule_id;
-    let deny = |hint: String| Some((ForecastVerdict::Deny, reason, hint));
-    let unknown = |hint: String| Some((ForecastVerdict::Unknown, reason, hint));
+    let deny = |hint: String| Some(Obstacle::deny(reason.clone(), hint));
+    let unknown = |hint: String| Some(Obstacle::unknown(reason.clone(), hint));
     let target = transport::dial_target(policy.data(), input, decision);
 
     // No rule is selected for a tunnel whose requests are inspected.
@@ -132,62 +142,66 @@ fn recorded_obstacle<'a>(
     let is_exact =
         matches!(target, Some(EgressTarget::External { host, .. }) if Some(host.as_str()) == input.dest_host());
 
-    match (reason, detail, recorded_address(record)) {
-        _ if !matches!(text("verdict"), "deny" | "error") || reason.parse::<DecisionReason>().is_ok() => None,
-        ("no_policy" | "policy_revoked" | "app_tls_to_workload", ..) => None,
-        ("address_forbidden", "fake_ip", _) | ("name_forbidden", "proxy_any_host", _) if is_any_host => {
+    let has_failed = matches!(record.verdict.known(), Some(Verdict::Deny | Verdict::Error));
+    match (reason.known(), record.detail_code(), record.dest_ip()) {
+        _ if !has_failed || reason.as_str().parse::<DecisionReason>().is_ok() => None,
+        (Some(Reason::NoPolicy | Reason::PolicyRevoked | Reason::AppTlsToWorkload), ..) => None,
+        (Some(Reason::AddressForbidden), Some(DetailCode::FakeIp), _)
+        | (Some(Reason::NameForbidden), Some(DetailCode::ProxyAnyHost), _)
+            if is_any_host =>
+        {
             deny("a proxy or VPN hides the host's real address; add a rule that names the host".to_owned())
         }
-        ("name_forbidden", "loopback_name", _) if !is_exact => {
+        (Some(Reason::NameForbidden), Some(DetailCode::LoopbackName), _) if !is_exact => {
             deny("the name stands for the node itself; add a rule for exactly this name".to_owned())
         }
-        ("name_forbidden", "proxy_any_host" | "loopback_name", _) => None,
-        ("address_forbidden", "private" | "fake_ip", Some(address))
+        (Some(Reason::NameForbidden), Some(DetailCode::ProxyAnyHost | DetailCode::LoopbackName), _) => None,
+        (Some(Reason::AddressForbidden), Some(DetailCode::Private | DetailCode::FakeIp), Some(address))
             if addresses.iter().any(|net| net.contains(&address)) =>
         {
             None
         }
-        ("address_forbidden", "fake_ip", _) => unknown(format!(
+        (Some(Reason::AddressForbidden), Some(DetailCode::FakeIp), _) => unknown(format!(
             "the name resolved into 198.18.0.0/15, which needs `[resolver] fake_ip`, or `addresses` in rule {rule}"
         )),
-        ("address_forbidden", "private", Some(address)) if is_any_host => deny(format!(
+        (Some(Reason::AddressForbidden), Some(DetailCode::Private), Some(address)) if is_any_host => deny(format!(
             "the name resolved to the private address {address}; if that is expected, allow the call in a rule that \
              names the host and has `addresses: [{}]`",
             ipnet::IpNet::from(address)
         )),
-        ("address_forbidden", "private", Some(address)) => deny(format!(
+        (Some(Reason::AddressForbidden), Some(DetailCode::Private), Some(address)) => deny(format!(
             "the name resolved to the private address {address}; if that is expected, add `addresses: [{}]` to `to` \
              in rule {rule}",
             ipnet::IpNet::from(address)
         )),
-        ("address_forbidden", ..) => {
+        (Some(Reason::AddressForbidden), ..) => {
             deny(format!("the address is of a kind that no rule can allow ({detail}); check the name's DNS records"))
         }
-        ("sni_mismatch", "no_name", _) if is_sni_optional => None,
-        ("sni_mismatch", "no_name", _) => deny(format!("the app sends no SNI; add `sni: optional` to rule {rule}")),
-        ("tls_downgrade", ..) if target.is_some_and(EgressTarget::originates_tls) => None,
-        ("tls_downgrade", ..) => deny(format!("rule {rule} would forward HTTPS without TLS; use `tls: intercept`")),
-        ("credential_not_granted", "placeholder" | "placeholder_rule", _) if decision.credential.is_empty() => {
+        (Some(Reason::SniMismatch), Some(DetailCode::NoName), _) if is_sni_optional => None,
+        (Some(Reason::SniMismatch), Some(DetailCode::NoName), _) => {
+            deny(format!("the app sends no SNI; add `sni: optional` to rule {rule}"))
+        }
+        (Some(Reason::TlsDowngrade), ..) if target.is_some_and(EgressTarget::originates_tls) => None,
+        (Some(Reason::TlsDowngrade), ..) => {
+            deny(format!("rule {rule} would forward HTTPS without TLS; use `tls: intercept`"))
+        }
+        (Some(Reason::CredentialNotGranted), Some(DetailCode::Placeholder | DetailCode::PlaceholderRule), _)
+            if decision.credential.is_empty() =>
+        {
             deny(format!(
                 "the request has a placeholder, but rule {rule} injects no credential; add `credential` to the rule, or \
              stop the app from sending the placeholder to this host"
             ))
         }
-        ("credential_not_granted", "placeholder_rule", _) => None,
-        ("credential_not_granted", "placeholder", _) => unknown(format!(
+        (Some(Reason::CredentialNotGranted), Some(DetailCode::PlaceholderRule), _) => None,
+        (Some(Reason::CredentialNotGranted), Some(DetailCode::Placeholder), _) => unknown(format!(
             "rule {rule} replaces only the placeholder of {}, and only in the `header` and `parameter` that its \
              declaration lists",
             decision.credential
         )),
         _ => {
-            let cause = if detail.is_empty() { reason.to_owned() } else { format!("{reason} ({detail})") };
+            let cause = record.reason_with_detail();
             unknown(format!("the policy permits the call, but the attempt ended with {cause}, which may recur"))
         }
     }
-}
-
-/// Returns the IP address in a record's `dest_addr`, which may include a port.
-pub fn recorded_address(record: &Value) -> Option<IpAddr> {
-    let text = record["dest_addr"].as_str()?;
-    text.parse().ok().or_else(|| text.parse().ok().map(|address: std::net::SocketAddr| address.ip()))
 }

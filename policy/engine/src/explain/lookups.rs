@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use nova_audit::Direction;
 
 use super::format_destination;
 use crate::condition::{self, Check, ConditionScope};
 use crate::data::{Egress, ExternalPeers, NodeData, RuleEntry};
-use crate::input::{Direction, Input, LOCAL_CA, is_local_ca};
+use crate::input::{Input, LOCAL_CA, is_local_ca};
 use crate::reference;
 
 /// A rule and its lookup paths: one list of checks for each table entry that contains it.

@@ -3,21 +3,20 @@
 mod forecast;
 pub(crate) mod hints;
 mod lookups;
-mod replicas;
 
 use std::fmt;
 
+use nova_audit::{Direction, Phase};
 use serde::Serialize;
 
-pub use self::forecast::{Forecast, ForecastVerdict, forecast, recorded_address};
+pub use self::forecast::{Forecast, ForecastVerdict, forecast};
 use self::lookups::RuleLookups;
-pub use self::replicas::describe_addresses;
 pub use crate::condition::Check;
 use crate::condition::{self, ConditionScope};
 use crate::data::{DISABLED, NodeData, bare_name};
 use crate::decision::Decision;
 use crate::engine::Policy;
-use crate::input::{Direction, Input, Phase};
+use crate::input::Input;
 use crate::path::Ambiguity;
 use crate::{reference, suggest};
 

@@ -3,13 +3,14 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use nova_audit::{Direction, Phase};
 use nova_model::host::{Host, HostError};
 use nova_proto::ids::SpiffeId;
 use serde::de::{Error as _, IgnoredAny};
 use serde::{Deserialize, Deserializer};
 use thiserror::Error;
 
-use super::{Direction, Fields, Input, Phase, is_local_ca};
+use super::{Fields, Input, is_local_ca};
 use crate::path::{CanonicalPath, PathError};
 
 /// An error validating a deserialized input.

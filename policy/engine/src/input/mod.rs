@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use nova_audit::{Direction, Phase};
 use nova_proto::ids::SpiffeId;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -41,36 +42,6 @@ const DNS: &str = "dns";
 /// Returns whether `name` denotes the local CA: [`LOCAL_CA`] or empty.
 pub(crate) fn is_local_ca(name: &str) -> bool {
     name.is_empty() || name == LOCAL_CA
-}
-
-/// The direction of a connection, relative to the workload.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, strum::IntoStaticStr)]
-#[serde(rename_all = "lowercase")]
-#[strum(serialize_all = "lowercase")]
-pub enum Direction {
-    /// Initiated by the workload.
-    Egress,
-    /// Accepted for the workload.
-    Ingress,
-}
-
-impl Direction {
-    /// Returns the name used in inputs, audit records and metrics.
-    pub fn as_str(self) -> &'static str {
-        self.into()
-    }
-}
-
-/// The stage of a connection that is being authorized.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Phase {
-    /// Establishing the connection. Allowed if the pair has any rule.
-    Connect,
-    /// Copying bytes without inspecting them.
-    Opaque,
-    /// Forwarding one HTTP request.
-    Request,
 }
 
 /// The authenticated identity of an ingress client.

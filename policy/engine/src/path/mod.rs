@@ -16,6 +16,7 @@ pub mod pattern;
 
 use std::sync::Arc;
 
+use nova_audit::DetailCode;
 use thiserror::Error;
 
 pub use self::ambiguity::{AlternatePaths, Ambiguity};
@@ -27,15 +28,13 @@ pub const MAX_PATH_LEN: usize = 8 * 1024;
 pub const MAX_QUERY_LEN: usize = 32 * 1024;
 
 /// An invalid request target. Every variant results in a 400 response.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Error, strum::IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum PathError {
     /// The target is not in origin form: it is empty or lacks the leading `/`.
     #[error("the target does not start with '/'")]
     NotOriginForm,
     /// The path exceeds [`MAX_PATH_LEN`].
     #[error("the path is longer than {MAX_PATH_LEN} bytes")]
-    #[strum(serialize = "path_too_long")]
     TooLong,
     /// The query exceeds [`MAX_QUERY_LEN`].
     #[error("the query is longer than {MAX_QUERY_LEN} bytes")]
@@ -51,7 +50,6 @@ pub enum PathError {
     Fragment,
     /// A `%` is not followed by two hex digits.
     #[error("invalid percent-encoding")]
-    #[strum(serialize = "broken_escape")]
     InvalidEscape,
     /// The path has a percent-encoded control character.
     #[error("the path has a percent-encoded control character")]
@@ -77,7 +75,26 @@ pub enum PathError {
 impl PathError {
     /// Returns the code used in logs and metrics.
     pub fn code(self) -> &'static str {
-        self.into()
+        self.detail().as_str()
+    }
+
+    /// Returns the detail for the audit record.
+    pub fn detail(self) -> DetailCode {
+        match self {
+            Self::NotOriginForm => DetailCode::NotOriginForm,
+            Self::TooLong => DetailCode::PathTooLong,
+            Self::QueryTooLong => DetailCode::QueryTooLong,
+            Self::ForbiddenByte => DetailCode::ForbiddenByte,
+            Self::ForbiddenQueryByte => DetailCode::ForbiddenQueryByte,
+            Self::Fragment => DetailCode::Fragment,
+            Self::InvalidEscape => DetailCode::BrokenEscape,
+            Self::EscapedControl => DetailCode::EscapedControl,
+            Self::EscapedSeparator => DetailCode::EscapedSeparator,
+            Self::DoubleEscape => DetailCode::DoubleEscape,
+            Self::OverlongEscape => DetailCode::OverlongEscape,
+            Self::DotSegment => DetailCode::DotSegment,
+            Self::EmptySegment => DetailCode::EmptySegment,
+        }
     }
 
     /// Formats the error with its 1-based position in `target`, if it has one.

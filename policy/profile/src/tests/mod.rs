@@ -7,6 +7,7 @@ mod proposals;
 
 use std::collections::BTreeSet;
 
+use nova_audit::SyscallReason;
 use nova_proto::syscalls::never::{ALWAYS_DENIED, GUARDS};
 use nova_proto::syscalls::{ExecFile, ExecTarget, PendingCall};
 use proptest::prelude::*;

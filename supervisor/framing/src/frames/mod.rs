@@ -11,6 +11,8 @@ mod budget;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Instant;
 
+use nova_audit::DetailCode;
+
 pub use self::budget::ResetBudget;
 use self::budget::TokenBucket;
 
@@ -27,13 +29,13 @@ pub enum FloodReason {
 }
 
 impl FloodReason {
-    /// Returns the label used in audit records.
-    pub fn as_str(self) -> &'static str {
+    /// Returns the detail for the audit record.
+    pub fn detail(self) -> DetailCode {
         match self {
-            Self::Settings => "settings_flood",
-            Self::Resets => "reset_flood",
-            Self::Headers => "heads_flood",
-            Self::Control => "control_flood",
+            Self::Settings => DetailCode::SettingsFlood,
+            Self::Resets => DetailCode::ResetFlood,
+            Self::Headers => DetailCode::HeadsFlood,
+            Self::Control => DetailCode::ControlFlood,
         }
     }
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Frame, SizeHint};
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 use nova_framing::{InsertQueue, MessageLimits, check_trailers};
 
 use super::{BodyError, RequestBodyMeter, UpstreamBody, is_out_of_memory};
@@ -91,7 +91,7 @@ pub fn is_bodiless(status: StatusCode) -> bool {
 pub trait ReturnToPool: 'static {
     /// Returns the reason why a response was interrupted, either malformed data or a connection failure, and a detail
     /// code if there is one.
-    fn failure_reason(&self) -> (Reason, &'static str);
+    fn failure_reason(&self) -> (Reason, Option<DetailCode>);
     /// Returns the connection to the pool after a successful exchange.
     fn return_to_pool(self: Box<Self>);
 }
@@ -204,12 +204,12 @@ impl ForwardedBody {
 
     fn fail(&mut self, error: &BodyError) {
         let (reason, detail) = match (error, &self.upstream) {
-            (BodyError::TimedOut, _) => (Reason::UpstreamTimeout, ""),
-            (BodyError::CredentialEchoed, _) => (Reason::CredentialEchoed, ""),
-            (BodyError::InvalidTrailers { reason, .. }, _) => (Reason::UpstreamMalformed, reason.as_str()),
-            (error, _) if is_out_of_memory(error) => (Reason::LimitMemory, ""),
+            (BodyError::TimedOut, _) => (Reason::UpstreamTimeout, None),
+            (BodyError::CredentialEchoed, _) => (Reason::CredentialEchoed, None),
+            (BodyError::InvalidTrailers { reason, .. }, _) => (Reason::UpstreamMalformed, Some(reason.detail())),
+            (error, _) if is_out_of_memory(error) => (Reason::LimitMemory, None),
             (_, Some(upstream)) => upstream.failure_reason(),
-            (_, None) => (Reason::UpstreamClosed, ""),
+            (_, None) => (Reason::UpstreamClosed, None),
         };
 
         if let Some(record) = &mut self.record {

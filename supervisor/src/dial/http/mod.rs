@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use http::{Request, Response};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 use nova_framing::io::ValidatedIo;
 use nova_framing::{MessageLimits, OpenedStreams, RejectReason, ValidatorHandle};
 use tracing::Instrument;
@@ -193,16 +193,16 @@ impl HttpUpstream {
     }
 
     /// Returns the audit reason and detail for a response that was cut short.
-    pub(super) fn failure_reason(&self) -> (Reason, &'static str) {
+    pub(super) fn failure_reason(&self) -> (Reason, Option<DetailCode>) {
         if self.is_distrusted() {
-            return (Reason::UpstreamIdentity, "");
+            return (Reason::UpstreamIdentity, None);
         }
 
         let rejection = match &self.kind {
             UpstreamKind::Http1 { validator, .. } => validator.rejection(),
             UpstreamKind::Http2 { .. } => None,
         };
-        rejection.map_or((Reason::UpstreamClosed, ""), self::rejection_reason)
+        rejection.map_or((Reason::UpstreamClosed, None), self::rejection_reason)
     }
 
     /// Prepares the connection for pooling. Returns `None` if no idle capacity is left, and always for HTTP/2, whose
@@ -246,7 +246,7 @@ pub enum SendError {
     /// HTTP/2 does not work with this upstream. Holds the request if it can be retried.
     Http2Unusable(Option<Box<Request<RequestBody>>>),
     /// The exchange failed, with this audit reason and detail.
-    Failed(Reason, &'static str),
+    Failed(Reason, Option<DetailCode>),
 }
 
 /// The time allowed for a response head, counted from the last request byte that `meter` has seen.
@@ -285,10 +285,10 @@ pub async fn send(
 
     match sent.as_ref().map(|response| upstream.refusal(response.headers())) {
         Ok(Some(reason @ Reason::CalleeUnavailable)) => {
-            address.inspect(|address| address.eject(reason, "", Instant::now()));
+            address.inspect(|address| address.eject(reason, None, Instant::now()));
             return Err(SendError::Unavailable(copy.and_then(RetryCopy::into_request)));
         }
-        Ok(Some(reason)) => return Err(SendError::Failed(reason, "")),
+        Ok(Some(reason)) => return Err(SendError::Failed(reason, None)),
         Ok(None) => {
             if let Some(address) = probed {
                 address.report_success();
@@ -299,7 +299,7 @@ pub async fn send(
 
     sent.map_err(|failure| match failure {
         SendError::Failed(Reason::UpstreamClosed, _) if upstream.is_distrusted() => {
-            SendError::Failed(Reason::UpstreamIdentity, "")
+            SendError::Failed(Reason::UpstreamIdentity, None)
         }
         failure => failure,
     })
@@ -318,7 +318,7 @@ async fn send_http1(
         return Err(SendError::Unsent(request));
     }
 
-    version::to_http1(&mut request).map_err(|reason| SendError::Failed(reason, ""))?;
+    version::to_http1(&mut request).map_err(|reason| SendError::Failed(reason, None))?;
     if let Some(copy) = &mut copy {
         **copy = Some(RetryCopy::from_request(&mut request));
     }
@@ -330,7 +330,7 @@ async fn send_http1(
     let mut error = match timeout.run(response).await {
         Some(Ok(response)) => return Ok(response.map(UpstreamBody::Http1)),
         Some(Err(error)) => error,
-        None => return Err(SendError::Failed(Reason::UpstreamTimeout, "")),
+        None => return Err(SendError::Failed(Reason::UpstreamTimeout, None)),
     };
 
     log_cause!(error.error(), "upstream HTTP/1 request failed");
@@ -344,7 +344,7 @@ async fn send_http1(
     }
 
     if is_out_of_memory(error.error()) {
-        return Err(SendError::Failed(Reason::LimitMemory, ""));
+        return Err(SendError::Failed(Reason::LimitMemory, None));
     }
 
     Err(ExchangeFailureKind::Closed.into_send_failure(copy.and_then(Option::take), was_idle))
@@ -361,7 +361,7 @@ async fn send_http2(
     timeout: &ResponseTimeout<'_>,
     was_idle: bool,
 ) -> Result<Response<UpstreamBody>, SendError> {
-    version::to_http2(&mut request, connection.scheme()).map_err(|reason| SendError::Failed(reason, ""))?;
+    version::to_http2(&mut request, connection.scheme()).map_err(|reason| SendError::Failed(reason, None))?;
     *copy = Some(RetryCopy::from_request(&mut request));
     let last_stream_id = connection.last_stream_id();
     let mut response = pin!(send_request(connection.sender(), connection.streams(), request, on_interim));
@@ -389,7 +389,7 @@ async fn send_http2(
         Some(Err(Http2SendError::Failed(error))) => {
             log_cause!(&error, "upstream HTTP/2 request failed");
             if is_out_of_memory(&error) {
-                return Err(SendError::Failed(Reason::LimitMemory, ""));
+                return Err(SendError::Failed(Reason::LimitMemory, None));
             }
             Err(ExchangeFailureKind::from_h2(&error).into_send_failure(copy.take(), was_idle))
         }
@@ -397,7 +397,7 @@ async fn send_http2(
             let (reason, detail) = rejection_reason(RejectReason::UnsolicitedUpgrade);
             Err(SendError::Failed(reason, detail))
         }
-        None => Err(SendError::Failed(Reason::UpstreamTimeout, "")),
+        None => Err(SendError::Failed(Reason::UpstreamTimeout, None)),
     }
 }
 
@@ -409,19 +409,19 @@ impl ExchangeFailureKind {
             (Self::Http2Unusable, request) => SendError::Http2Unusable(request),
             (Self::Unprocessed, Some(request)) => SendError::Unprocessed(request),
             (Self::Closed, Some(request)) if was_idle => SendError::IdleClosed(request),
-            (Self::Cancelled, _) => SendError::Failed(Reason::UpstreamCancelled, ""),
-            _ => SendError::Failed(Reason::UpstreamClosed, ""),
+            (Self::Cancelled, _) => SendError::Failed(Reason::UpstreamCancelled, None),
+            _ => SendError::Failed(Reason::UpstreamClosed, None),
         }
     }
 }
 
 /// Maps the validator's rejection of a response to an audit reason and detail.
-fn rejection_reason(rejection: RejectReason) -> (Reason, &'static str) {
+fn rejection_reason(rejection: RejectReason) -> (Reason, Option<DetailCode>) {
     let reason = match rejection {
         RejectReason::HeadTimeout => Reason::UpstreamTimeout,
         _ => Reason::UpstreamMalformed,
     };
-    (reason, rejection.as_str())
+    (reason, Some(rejection.detail()))
 }
 
 impl ResponseTimeout<'_> {

@@ -68,7 +68,7 @@ async fn times_out_early_at_zero_stream_limit() {
 
         let started = Instant::now();
         let sent = send(&mut second, grpc_request(), &ignore_interim, &timeout, true).await;
-        assert!(matches!(sent, Err(SendError::Failed(Reason::UpstreamTimeout, ""))));
+        assert!(matches!(sent, Err(SendError::Failed(Reason::UpstreamTimeout, None))));
 
         // The request's own timeout is far longer than this test's.
         assert!(started.elapsed() >= ZERO_STREAMS_TIMEOUT, "{:?}", started.elapsed());

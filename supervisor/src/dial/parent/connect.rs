@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 use rustls_pki_types::ServerName;
 use tokio::io::AsyncReadExt;
 use tokio_rustls::TlsConnector;
@@ -39,14 +39,13 @@ pub(in crate::dial) async fn open_tunnel(
 
     let result = tokio::time::timeout(TUNNEL_TIMEOUT, handshake).await.unwrap_or(Err(TunnelError::Timeout));
     result.map_err(|error| {
-        tracing::debug!(proxy = parent.name(), %addr, detail = error.detail(), "failed to open a tunnel through the proxy");
+        tracing::debug!(proxy = parent.name(), %addr, detail = error.detail().as_str(), "failed to open a tunnel through the proxy");
         UpstreamDialError::for_addr(error.reason(), addr).with_detail(error.detail())
     })
 }
 
 /// An error from establishing a tunnel.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
-#[strum(serialize_all = "snake_case", prefix = "proxy_")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TunnelError {
     /// 407: credentials are missing or wrong.
     Login,
@@ -64,8 +63,17 @@ enum TunnelError {
 }
 
 impl TunnelError {
-    fn detail(self) -> &'static str {
-        self.into()
+    /// Returns the detail for the audit record.
+    fn detail(self) -> DetailCode {
+        match self {
+            Self::Login => DetailCode::ProxyLogin,
+            Self::Forbidden => DetailCode::ProxyForbidden,
+            Self::Status => DetailCode::ProxyStatus,
+            Self::Malformed => DetailCode::ProxyMalformed,
+            Self::Closed => DetailCode::ProxyClosed,
+            Self::Identity => DetailCode::ProxyIdentity,
+            Self::Timeout => DetailCode::ProxyTimeout,
+        }
     }
 
     const fn reason(self) -> Reason {

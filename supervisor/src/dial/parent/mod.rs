@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 use nova_daemon::component::{Component, ReloadError};
 use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch;
@@ -126,7 +126,7 @@ impl Dialer {
     ) -> Result<CheckedAddrs, UpstreamDialError> {
         // This includes IP literals, since some proxies route a tunnel by the SNI inside it.
         if target.is_any_host() && !parent.config.allow_any_host {
-            return Err(UpstreamDialError::from_detail(Reason::NameForbidden, ANY_HOST));
+            return Err(UpstreamDialError::from_detail(Reason::NameForbidden, DetailCode::ProxyAnyHost));
         }
 
         if host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
@@ -137,10 +137,12 @@ impl Dialer {
 
         let resolved = self.resolve_proxy_url(&parent.config.url, caller, sources).await;
         resolved.map_err(|failure| match failure.reason {
-            Reason::ResolveFailed => UpstreamDialError::from_detail(Reason::UpstreamProxy, UNRESOLVED),
-            Reason::AddressForbidden => {
-                UpstreamDialError { reason: Reason::UpstreamProxy, detail: FORBIDDEN, ..failure }
-            }
+            Reason::ResolveFailed => UpstreamDialError::from_detail(Reason::UpstreamProxy, DetailCode::ProxyUnresolved),
+            Reason::AddressForbidden => UpstreamDialError {
+                reason: Reason::UpstreamProxy,
+                detail: Some(DetailCode::ProxyForbiddenAddress),
+                ..failure
+            },
             _ => failure,
         })
     }
@@ -166,21 +168,10 @@ impl Dialer {
     }
 }
 
-/// Audit detail: no rule names the host, and the proxy does not have `allow_any_host`.
-const ANY_HOST: &str = "proxy_any_host";
-/// Audit detail: the proxy's name does not resolve.
-const UNRESOLVED: &str = "proxy_unresolved";
-/// Audit detail: the SSRF guard blocks the proxy's address, such as loopback or one of our own listeners.
-const FORBIDDEN: &str = "proxy_forbidden_address";
-/// Audit detail: the proxy does not accept connections.
-const UNREACHABLE: &str = "proxy_unreachable";
-/// Audit detail: the rule names a proxy that is not configured.
-const UNKNOWN: &str = "proxy_unknown";
-
 /// Attributes a connection failure to the proxy.
 pub(super) fn unreachable(failure: UpstreamDialError) -> UpstreamDialError {
     let reason = if failure.reason == Reason::UpstreamRefused { Reason::UpstreamProxy } else { failure.reason };
-    UpstreamDialError { reason, detail: UNREACHABLE, ..failure }
+    UpstreamDialError { reason, detail: Some(DetailCode::ProxyUnreachable), ..failure }
 }
 
 /// How a destination is reached.
@@ -197,7 +188,7 @@ impl<'a> NextHop<'a> {
         match self {
             Self::Direct => Ok(None),
             Self::Proxy(parent) => Ok(Some(parent)),
-            Self::Unknown => Err(UpstreamDialError::from_detail(Reason::UpstreamProxy, UNKNOWN)),
+            Self::Unknown => Err(UpstreamDialError::from_detail(Reason::UpstreamProxy, DetailCode::ProxyUnknown)),
         }
     }
 }

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use foldhash::fast::RandomState;
 use futures_util::future::poll_immediate;
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 use nova_framing::MessageLimits;
 use nova_identity::not_after;
 use nova_proto::ids::PodUid;
@@ -556,7 +556,7 @@ impl PooledUpstream {
 }
 
 impl ReturnToPool for PooledUpstream {
-    fn failure_reason(&self) -> (Reason, &'static str) {
+    fn failure_reason(&self) -> (Reason, Option<DetailCode>) {
         self.upstream.failure_reason()
     }
 

@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 
 use crate::sync::lock;
 
@@ -32,8 +32,8 @@ pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 pub struct UpstreamDialError {
     /// Written to the audit record and reported to the client.
     pub reason: Reason,
-    /// Written only to the audit record. May be empty.
-    pub detail: &'static str,
+    /// Written only to the audit record.
+    pub detail: Option<DetailCode>,
     /// The address that was denied or last attempted.
     pub addr: Option<SocketAddr>,
 }
@@ -266,11 +266,11 @@ impl Address {
     /// Ejects the address because a connection stopped responding, and retires the other connections to it.
     pub(crate) fn report_dead(&self) {
         self.retire();
-        self.eject(Reason::UpstreamTimeout, "dead_connection", Instant::now());
+        self.eject(Reason::UpstreamTimeout, Some(DetailCode::DeadConnection), Instant::now());
     }
 
     /// Takes the address out of turn. Failures within one backoff period count once.
-    pub(crate) fn eject(&self, reason: Reason, detail: &'static str, now: Instant) {
+    pub(crate) fn eject(&self, reason: Reason, detail: Option<DetailCode>, now: Instant) {
         let failure = UpstreamDialError { reason, detail, addr: Some(self.addr) };
         let mut ejection = lock(&self.ejection);
         let was_ejected = self.is_ejected.swap(true, Ordering::Relaxed);
@@ -281,7 +281,7 @@ impl Address {
         });
 
         if !was_ejected {
-            tracing::debug!(addr = %self.addr, reason = reason.as_str(), detail, "address ejected");
+            tracing::debug!(addr = %self.addr, reason = reason.as_str(), detail = detail.map(DetailCode::as_str), "address ejected");
             *lock(&self.ejections).entry(reason).or_default() += 1;
         }
     }

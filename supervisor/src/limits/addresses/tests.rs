@@ -38,7 +38,7 @@ fn probes_once_per_doubling_backoff() {
     let probes = |now| picks(&set, 6, now).iter().filter(|port| **port == 1).count();
     for seconds in [1, 2, 4, 8, 8] {
         // Concurrent failures count once.
-        (0..3).for_each(|_| addresses[0].eject(Reason::UpstreamRefused, "", now));
+        (0..3).for_each(|_| addresses[0].eject(Reason::UpstreamRefused, None, now));
         now += Duration::from_secs(seconds);
         assert_eq!((probes(now - Duration::from_millis(1)), probes(now)), (0, 1), "{seconds} s");
     }
@@ -48,7 +48,7 @@ fn probes_once_per_doubling_backoff() {
     assert_eq!(lock(&set.ejections)[&Reason::UpstreamRefused], 1);
 
     now += MAX_BACKOFF + BACKOFF_RESET_INTERVAL;
-    addresses[0].eject(Reason::UpstreamRefused, "", now);
+    addresses[0].eject(Reason::UpstreamRefused, None, now);
     assert_eq!(probes(now + MIN_BACKOFF), 1);
 }
 
@@ -56,7 +56,7 @@ fn probes_once_per_doubling_backoff() {
 fn retry_avoids_tried_and_ejected_addresses() {
     let (set, addresses) = replicas(1..=3);
     let now = Instant::now();
-    addresses[1].eject(Reason::UpstreamRefused, "", now);
+    addresses[1].eject(Reason::UpstreamRefused, None, now);
     assert_eq!(set.pick(&[addr(1)], now + MAX_BACKOFF).unwrap().addr(), addr(3));
     let tried = [addr(1), addr(3)];
     assert!(set.pick(&tried, now).is_none() && !set.has_ready(&tried) && set.has_untried(&tried));

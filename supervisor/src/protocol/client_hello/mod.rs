@@ -12,11 +12,6 @@ pub use self::tracker::{ExpectedTls, SniError, SniTracker};
 
 /// Content type of a handshake record. No HTTP request starts with this byte.
 pub(crate) const HANDSHAKE: u8 = 0x16;
-/// Audit details of `sni_mismatch`.
-pub(crate) const DIFFERENT_SNI: &str = "different_sni";
-pub(crate) const NO_SNI: &str = "no_name";
-pub(crate) const MALFORMED: &str = "hello_malformed";
-pub(crate) const TOO_LONG: &str = "hello_too_long";
 /// Longest accepted ClientHello, in bytes. Longer ones are padded to evade checks like this one.
 const MAX_HELLO_LEN: usize = 16 * 1024;
 

@@ -8,6 +8,7 @@ mod envelope;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::{HeaderMap, Method, header};
+use nova_audit::DetailCode;
 use nova_engine::input::McpMessage;
 use nova_engine::method_guard::NormalizedName;
 use serde_json::{Value, json};
@@ -30,9 +31,8 @@ pub struct McpRequest {
     pub id: Value,
 }
 
-/// The reason why a request is rejected. It converts to the audit detail.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, strum::IntoStaticStr)]
-#[strum(serialize_all = "snake_case", prefix = "mcp_")]
+/// The reason why a request is rejected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum McpError {
     #[error("an MCP request is a POST, or a GET, HEAD, OPTIONS or DELETE without a body")]
     HttpMethod,
@@ -46,6 +46,20 @@ pub enum McpError {
     Name,
     #[error("Mcp-Method or Mcp-Name differs from the body")]
     HeaderMismatch,
+}
+
+impl McpError {
+    /// Returns the detail for the audit record.
+    pub fn detail(self) -> DetailCode {
+        match self {
+            Self::HttpMethod => DetailCode::McpHttpMethod,
+            Self::Encoding => DetailCode::McpEncoding,
+            Self::Syntax => DetailCode::McpSyntax,
+            Self::Envelope => DetailCode::McpEnvelope,
+            Self::Name => DetailCode::McpName,
+            Self::HeaderMismatch => DetailCode::McpHeaderMismatch,
+        }
+    }
 }
 
 /// Parses a complete request.

@@ -8,10 +8,10 @@ use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header
 use http_body_util::Full;
 use hyper::body::Body;
 use hyper::ext::ReasonPhrase;
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason, SkipAction};
 use nova_framing::{MessageLimits, RejectReason, check_response};
 
-use crate::audit::{AttemptRecord, Entry, Record, SentRecord, SkipAction};
+use crate::audit::{AttemptRecord, Entry, Record, SentRecord};
 use crate::conn::body::{
     ForwardedBody, InFlight, RequestBody, RequestBodyMeter, ResponseBody, UpstreamBody, is_bodiless,
 };
@@ -258,20 +258,25 @@ async fn send_with_retries(
         let can_fail_over = pool.has_alternative(&selection);
         let (retry, reason, detail) = match error {
             SendError::Failed(reason, detail) => return Err(with_detail(pending.record, reason, detail)),
-            SendError::Unsent(retry) if was_idle || can_fail_over => (retry, Reason::UpstreamClosed, "unsent"),
-            SendError::Unprocessed(retry) if !std::mem::replace(&mut retried, true) || can_fail_over => {
-                pending.marker = None;
-                (retry, Reason::UpstreamClosed, "unprocessed")
+            SendError::Unsent(retry) if was_idle || can_fail_over => {
+                (retry, Reason::UpstreamClosed, Some(DetailCode::Unsent))
             }
-            SendError::IdleClosed(retry) if !std::mem::replace(&mut retried, true) => {
-                (retry, Reason::UpstreamClosed, "idle_closed")
+            SendError::Unprocessed(retry) if !retried || can_fail_over => {
+                retried = true;
+                pending.marker = None;
+                (retry, Reason::UpstreamClosed, Some(DetailCode::Unprocessed))
+            }
+            SendError::IdleClosed(retry) if !retried => {
+                retried = true;
+                (retry, Reason::UpstreamClosed, Some(DetailCode::IdleClosed))
             }
             SendError::Unavailable(retry) => {
-                (retry.filter(|_| can_fail_over).ok_or(Reason::CalleeUnavailable)?, Reason::CalleeUnavailable, "")
+                (retry.filter(|_| can_fail_over).ok_or(Reason::CalleeUnavailable)?, Reason::CalleeUnavailable, None)
             }
             SendError::Http2Unusable(retry) => {
                 let may_downgrade = pool.fall_back_to_http1() && !std::mem::replace(&mut downgraded, true);
-                (retry.filter(|_| may_downgrade).ok_or(Reason::UpstreamMalformed)?, Reason::UpstreamMalformed, "http2")
+                let retry = retry.filter(|_| may_downgrade).ok_or(Reason::UpstreamMalformed)?;
+                (retry, Reason::UpstreamMalformed, Some(DetailCode::Http2))
             }
             SendError::Unsent(_) | SendError::Unprocessed(_) | SendError::IdleClosed(_) => {
                 return Err(Reason::UpstreamClosed);
@@ -287,8 +292,8 @@ async fn send_with_retries(
     }
 }
 
-fn with_detail(record: &mut Record, reason: Reason, detail: &'static str) -> Reason {
-    if !detail.is_empty() {
+fn with_detail(record: &mut Record, reason: Reason, detail: Option<DetailCode>) -> Reason {
+    if detail.is_some() {
         record.set_detail(detail);
     }
     reason
@@ -305,14 +310,14 @@ fn validate_response(
     if response.status() == StatusCode::SWITCHING_PROTOCOLS
         && !(is_websocket && is_websocket_upgrade(response.headers()))
     {
-        record.set_detail(RejectReason::UnsolicitedUpgrade.as_str());
+        record.set_detail(RejectReason::UnsolicitedUpgrade.detail());
         return Err(Reason::UpstreamMalformed);
     }
 
     if response.version() == http::Version::HTTP_2
         && let Err(rejection) = check_response(response.headers(), limits)
     {
-        record.set_detail(rejection.as_str());
+        record.set_detail(rejection.detail());
         return Err(Reason::UpstreamMalformed);
     }
 

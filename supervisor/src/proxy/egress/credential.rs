@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use http::request::Parts;
 use http::{HeaderValue, Request, header};
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::GuestConnection;
@@ -123,7 +123,7 @@ fn reject_placeholder(permit: &Permit, placeholder: &str, refusal: Option<&Refus
     if let Some(refusal) = refusal {
         refusal.write_to(record);
     } else if permit.originates_tls() {
-        record.set_detail("placeholder_rule");
+        record.set_detail(DetailCode::PlaceholderRule);
         record.set_fault(OTHER_RULE_MESSAGE.to_owned());
     } else {
         record.set_fault(PLAINTEXT_MESSAGE.to_owned());
@@ -175,7 +175,7 @@ async fn buffer_body(
 }
 
 fn reject(error: InjectionError, record: &mut Record) -> Reason {
-    record.set_detail(error.as_str());
+    record.set_detail(error.detail());
     if error == InjectionError::Placeholder {
         record.set_fault(PLACEHOLDER_MESSAGE.to_owned());
     }

@@ -2,7 +2,7 @@
 
 use http::Method;
 use http::request::Parts;
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 use nova_engine::data::{AppCredentials, CredentialForm, EgressTarget, NodeData};
 use nova_engine::input::{FilteredContent, Input};
 
@@ -52,7 +52,7 @@ pub(super) fn remove(permit: &Permit, head: &mut Parts, record: &mut Record) -> 
 
     let has_credential = permit.app_credentials() == AppCredentials::Remove && filter.find(head).is_some();
     if filter.remove(head).map_err(|_| Reason::BadPath)? {
-        record.set_detail(if has_credential { "app_credentials_removed" } else { "cookies_removed" });
+        record.set_detail(if has_credential { DetailCode::AppCredentialsRemoved } else { DetailCode::CookiesRemoved });
     }
 
     Ok(())
@@ -78,7 +78,7 @@ impl Refusal {
         let Self::AppCredential(location) = self else { return record.set_fault(GET_BODY_MESSAGE.to_owned()) };
 
         if *location == CredentialLocation::BasicUser {
-            record.set_detail("basic_user");
+            record.set_detail(DetailCode::BasicUser);
         }
         record.set_fault(format!("the request has the app's own credential in {location}; {APP_CREDENTIAL_REMEDY}"));
     }

@@ -11,7 +11,7 @@
 use std::io;
 use std::time::Duration;
 
-use nova_audit::Reason;
+use nova_audit::{CaRejection, Detail, DetailCode, Reason};
 use nova_model::host::Host;
 use rustls::{AlertDescription, Error};
 use tokio::io::AsyncReadExt;
@@ -24,7 +24,7 @@ use crate::audit::Record;
 use crate::cause::log_cause;
 use crate::endpoint::HandshakeKind;
 use crate::net::stream::{PrefixedStream, Stream, write_and_flush};
-use crate::protocol::client_hello::{self, HelloOutcome, read_client_hello};
+use crate::protocol::client_hello::{HelloOutcome, read_client_hello};
 use crate::tls::{ALPN_HTTP1, ALPN_HTTP1_0, ALPN_HTTP2};
 
 /// Timeout applied separately to the ClientHello and to the handshake. It is nginx's, because a busy single-threaded
@@ -33,29 +33,16 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 const PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A handshake that takes longer than this releases its permit and continues without it.
 const MAX_PERMIT_HOLD: Duration = Duration::from_secs(1);
-/// Audit detail for `limit_connections`, naming the limit that was reached.
-const HANDSHAKE_LIMIT_DETAIL: &str = "handshakes";
 const ALERT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout between the end of the handshake and the app's first request.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Protocols offered to the app.
 const ALPN: &[&[u8]] = &[ALPN_HTTP2, ALPN_HTTP1, ALPN_HTTP1_0];
 
-/// Builds the audit detail for an app that rejects our certificate: the symptom, followed by the remedy.
-macro_rules! rejection_detail {
-    ($symptom:literal) => {
-        concat!(
-            $symptom,
-            ": the app pins its certificate or does not trust the pod's current CA; restart it if it loaded \
-             its trust store before the CA was installed, otherwise use tls: passthrough or an http:// URL"
-        )
-    };
-}
-
 /// A failure to intercept a tunnel.
 struct InterceptError {
     reason: Reason,
-    detail: &'static str,
+    detail: Option<Detail>,
     /// The ClientHello's server name, if it differs from the tunnel's host.
     sni: String,
 }
@@ -90,7 +77,7 @@ pub(super) async fn terminate(
         }
     }
 
-    record.set_detail(error.detail);
+    record.replace_detail(error.detail);
     record.set_sni(&error.sni);
     record.set_close_reason(error.reason);
     guest.set_close_reason(error.reason);
@@ -109,7 +96,7 @@ async fn accept_tls(
 
     let Ok(permit) = timeout(PERMIT_TIMEOUT, guest.endpoint.acquire_interception()).await else {
         stream.abort().await;
-        return Err(detailed_failure(Reason::LimitConnections, HANDSHAKE_LIMIT_DETAIL));
+        return Err(detailed_failure(Reason::LimitConnections, DetailCode::Handshakes));
     };
 
     let mut handshaking = std::pin::pin!(timeout(HANDSHAKE_TIMEOUT, handshake(guest, hello, first, stream, host)));
@@ -137,14 +124,14 @@ async fn handshake(
         // SNI is optional here because the upstream connection always goes to the tunnel's host.
         HelloOutcome::Parsed(None) => leaf_config(guest, host),
         HelloOutcome::Parsed(Some(sni)) => {
-            Err(InterceptError { sni, ..detailed_failure(Reason::SniMismatch, client_hello::DIFFERENT_SNI) })
+            Err(InterceptError { sni, ..detailed_failure(Reason::SniMismatch, DetailCode::DifferentSni) })
         }
         HelloOutcome::Rejected(alert) => {
             // Best effort: the handshake fails whether or not the alert is delivered.
             let _ = timeout(ALERT_TIMEOUT, write_and_flush(&mut stream, &alert)).await;
             Err(failure(Reason::HandshakeFailed))
         }
-        HelloOutcome::TooLong => Err(detailed_failure(Reason::SniMismatch, client_hello::TOO_LONG)),
+        HelloOutcome::TooLong => Err(detailed_failure(Reason::SniMismatch, DetailCode::HelloTooLong)),
         HelloOutcome::Closed => Err(failure(Reason::Reset)),
     };
 
@@ -167,8 +154,10 @@ async fn handshake(
 }
 
 fn leaf_config(guest: &GuestConnection, host: &Host) -> Result<std::sync::Arc<rustls::ServerConfig>, InterceptError> {
-    let ca = trust::signing_ca(guest, host.as_str())
-        .map_err(|trust::NoCaError(reason, detail)| detailed_failure(reason, detail))?;
+    let ca = trust::signing_ca(guest, host.as_str()).map_err(|trust::NoCaError(reason, detail)| InterceptError {
+        detail: detail.map(Detail::Code),
+        ..failure(reason)
+    })?;
     guest.egress.leaves.config(&ca, host.as_str(), ALPN).map_err(|error| {
         tracing::error!(%error, "failed to issue leaf certificate");
         failure(Reason::InterceptNeedsRestart)
@@ -189,7 +178,7 @@ async fn read_first_bytes(
             return Ok(PrefixedStream::new(first.into(), Stream::Intercepted(tls)));
         }
         Some(Ok(Ok(_))) => {
-            return Err(detailed_failure(Reason::ClientRejectedCa, rejection_detail!("closed without a request")));
+            return Err(rejected(CaRejection::ClosedWithoutRequest));
         }
         Some(Ok(Err(error))) => return Err(InterceptError::from_handshake(&error)),
         Some(Err(_)) => Reason::IdleTimeout,
@@ -201,31 +190,34 @@ async fn read_first_bytes(
 }
 
 fn failure(reason: Reason) -> InterceptError {
-    detailed_failure(reason, "")
+    InterceptError { reason, detail: None, sni: String::new() }
 }
 
-fn detailed_failure(reason: Reason, detail: &'static str) -> InterceptError {
-    InterceptError { reason, detail, sni: String::new() }
+fn detailed_failure(reason: Reason, code: DetailCode) -> InterceptError {
+    InterceptError { detail: Some(Detail::Code(code)), ..failure(reason) }
+}
+
+fn rejected(rejection: CaRejection) -> InterceptError {
+    InterceptError { detail: Some(Detail::Sentence(rejection)), ..failure(Reason::ClientRejectedCa) }
 }
 
 impl InterceptError {
     /// Classifies a handshake error from a client that has seen our certificate.
     fn from_handshake(error: &io::Error) -> Self {
         log_cause!(error, "TLS handshake with the app failed");
-        let rejected = |detail| detailed_failure(Reason::ClientRejectedCa, detail);
         match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
             Some(Error::AlertReceived(alert)) => match alert {
-                AlertDescription::UnknownCA => rejected(rejection_detail!("unknown_ca")),
-                AlertDescription::BadCertificate => rejected(rejection_detail!("bad_certificate")),
-                AlertDescription::CertificateUnknown => rejected(rejection_detail!("certificate_unknown")),
-                AlertDescription::UnsupportedCertificate => rejected(rejection_detail!("unsupported_certificate")),
-                AlertDescription::CertificateExpired => rejected(rejection_detail!("certificate_expired")),
-                AlertDescription::AccessDenied => rejected(rejection_detail!("access_denied")),
+                AlertDescription::UnknownCA => rejected(CaRejection::UnknownCa),
+                AlertDescription::BadCertificate => rejected(CaRejection::BadCertificate),
+                AlertDescription::CertificateUnknown => rejected(CaRejection::CertificateUnknown),
+                AlertDescription::UnsupportedCertificate => rejected(CaRejection::UnsupportedCertificate),
+                AlertDescription::CertificateExpired => rejected(CaRejection::CertificateExpired),
+                AlertDescription::AccessDenied => rejected(CaRejection::AccessDenied),
                 _ => failure(Reason::HandshakeFailed),
             },
             Some(_) => failure(Reason::HandshakeFailed),
             // A transport error: the connection closed without any TLS error.
-            None => rejected(rejection_detail!("closed after our certificate")),
+            None => rejected(CaRejection::ClosedAfterCertificate),
         }
     }
 }

@@ -36,11 +36,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Direction, Reason, RecordKind, Verdict};
 use nova_daemon::guest::{self, ReceiveHelloError};
 use nova_daemon::unix::UnixStream;
 use nova_engine::data::pod_subject;
-use nova_engine::input::Direction;
 use nova_identity::PodCaIssuer;
 use nova_proto::framed::Channel;
 use nova_proto::hello::HelloKind;
@@ -50,7 +49,7 @@ use tokio::sync::mpsc;
 use tracing::Instrument;
 
 use self::http::HttpMode;
-use crate::audit::{AuditSink, Record, RecordKind, Verdict};
+use crate::audit::{AuditSink, Record};
 use crate::authz::Decider;
 use crate::cause::log_cause;
 use crate::conn::{Accepted, Caller, ConnectionInfo, ConnectionRegistry, RegistrationGuard, until_close_deadline};
@@ -416,7 +415,7 @@ async fn serve_dependency(guest: Rc<GuestConnection>, stream: Stream, target: &s
     });
 
     let Some(declared) = declared else {
-        record.set_detail("undeclared");
+        record.set_detail(DetailCode::Undeclared);
         record.set_fault(format!("the endpoint has no dependency {}", target.escape_default()));
         record.deny(Reason::BadDestination);
         guest.set_close_reason(Reason::BadDestination);

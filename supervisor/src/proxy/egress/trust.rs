@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 use nova_engine::data::pod_subject;
 use nova_engine::engine::Policy;
 use nova_identity::{PodCa, TrustSnapshot};
@@ -30,11 +30,6 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Bounds on the interval between checks for a time-based CA change.
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(3600);
-
-/// Audit details explaining why no pod CA can sign for a name.
-const CA_NOT_REQUESTED: &str = "ca_not_requested";
-const CA_NOT_COVERING: &str = "ca_not_covering";
-const CA_NOT_INSTALLED: &str = "ca_not_installed";
 
 /// Streams CA updates to a guest until it disconnects or the endpoint drains.
 ///
@@ -162,7 +157,7 @@ fn current_cas(egress: &Egress, endpoint: &Endpoint, spec: &EndpointSpec) -> Res
 }
 
 /// The audit reason and detail when no pod CA can sign for a host.
-pub(super) struct NoCaError(pub(super) Reason, pub(super) &'static str);
+pub(super) struct NoCaError(pub(super) Reason, pub(super) Option<DetailCode>);
 
 /// Returns the pod CA that can sign for `host`.
 ///
@@ -173,18 +168,18 @@ pub(super) fn signing_ca(guest: &GuestConnection, host: &str) -> Result<Arc<PodC
     let egress = &guest.egress;
     let found = cell.signer(host, SystemTime::now());
     if egress.pod_cas.has_operator_root() && !(found.is_some() && cell.uses_current_intermediate(&egress.pod_cas)) {
-        let policy = egress.policy.load().ok_or(NoCaError(Reason::NoPolicy, ""))?;
-        renew(egress, &guest.endpoint, &policy, &guest.spec).map_err(|reason| NoCaError(reason, ""))?;
+        let policy = egress.policy.load().ok_or(NoCaError(Reason::NoPolicy, None))?;
+        renew(egress, &guest.endpoint, &policy, &guest.spec).map_err(|reason| NoCaError(reason, None))?;
     }
 
     let now = SystemTime::now();
     cell.signer(host, now).ok_or_else(|| {
         let detail = match cell.next_change() {
-            None => CA_NOT_REQUESTED,
-            Some(_) if cell.may_cover(host, now) => CA_NOT_INSTALLED,
-            Some(_) => CA_NOT_COVERING,
+            None => DetailCode::CaNotRequested,
+            Some(_) if cell.may_cover(host, now) => DetailCode::CaNotInstalled,
+            Some(_) => DetailCode::CaNotCovering,
         };
-        NoCaError(Reason::InterceptNeedsRestart, detail)
+        NoCaError(Reason::InterceptNeedsRestart, Some(detail))
     })
 }
 

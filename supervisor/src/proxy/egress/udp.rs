@@ -12,7 +12,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use nova_audit::{PublicReason, Reason};
+use nova_audit::{DetailCode, PublicReason, Reason};
 use nova_engine::input::Input;
 use nova_model::host::Authority;
 use nova_proto::hello::HelloStatus;
@@ -41,10 +41,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_mins(2);
 const DRAINING_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Size of the IPv4 and UDP headers. They are charged as bandwidth, so that empty datagrams are limited too.
 const HEADER_BYTES: usize = 28;
-/// Audit detail: the endpoint has too many flows.
-const FLOW_LIMIT: &str = "udp_flows";
-/// Audit detail: a datagram was too large, or caused an ICMP error.
-const UNDELIVERED: &str = "udp_undelivered";
 
 /// Serves one flow to `target`, which is `host:port`.
 pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: Stream, target: &str) {
@@ -72,7 +68,7 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: Stream, target
     let close_reason = flow.run(&guest, &permit, stream).await;
 
     if flow.has_undelivered.get() {
-        record.set_detail(UNDELIVERED);
+        record.set_detail(DetailCode::UdpUndelivered);
     }
 
     record.add_bytes(flow.bytes_sent.get(), flow.bytes_received.get());
@@ -98,7 +94,7 @@ async fn open<'g>(
 
     let Ok(reservation) = guest.endpoint.udp_flows.try_acquire() else {
         record.deny(Reason::LimitConnections);
-        record.set_detail(FLOW_LIMIT);
+        record.set_detail(DetailCode::UdpFlows);
         return Err(Reason::LimitConnections);
     };
 

@@ -26,8 +26,8 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use nova_audit::Reason;
-use nova_engine::input::{Direction, Input, Peer};
+use nova_audit::{DetailCode, Direction, Reason};
+use nova_engine::input::{Input, Peer};
 use nova_model::{Mode, Protocol};
 use tokio::net::TcpStream;
 use tracing::Instrument;
@@ -204,7 +204,7 @@ impl Ingress {
             () = port.wait_for(PortStage::Closed) => record.deny(Reason::Draining),
             () = eviction.evicted() => {
                 record.deny(Reason::LimitConnections);
-                record.set_detail(tls::DETAIL_SILENT);
+                record.set_detail(DetailCode::Silent);
             }
         }
         None

@@ -9,15 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::StatusCode;
-use nova_audit::Reason;
-use nova_engine::input::Direction;
+use nova_audit::{Direction, Reason, RecordKind};
 use nova_model::Probe;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::Ingress;
-use crate::audit::{Record, RecordKind};
+use crate::audit::Record;
 use crate::endpoint::Endpoint;
 use crate::endpoint::port::OpenPort;
 use crate::net::stream::Stream;

@@ -14,7 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 use nova_framing::lingering_close;
 use nova_model::{Mode, Port, Protocol};
 use rustls::ServerConfig;
@@ -45,15 +45,10 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after which a slow handshake releases its permit and continues without one.
 const MAX_PERMIT_HOLD: Duration = Duration::from_secs(1);
 
-/// Audit detail: the stalled connection was evicted to admit another.
-pub(super) const DETAIL_SILENT: &str = "silent";
-/// Audit detail: timed out waiting for a handshake permit.
-const DETAIL_HANDSHAKES: &str = "handshakes";
-
 enum TlsAcceptError {
     Failed(HandshakeError),
     /// A limit was reached. Holds the audit detail that identifies it.
-    Limit(&'static str),
+    Limit(DetailCode),
 }
 
 impl From<io::Error> for TlsAcceptError {
@@ -113,7 +108,7 @@ impl TlsTerminator {
         let handshake = Box::pin(self.handshake(endpoint, config, mutual, tcp, peer_addr.ip()));
         let (reason, label, detail) = match handshake.await {
             Ok(accepted) => return Some(accepted),
-            Err(TlsAcceptError::Failed(failure)) => (failure.reason(), failure.as_str(), failure.as_str()),
+            Err(TlsAcceptError::Failed(failure)) => (failure.reason(), failure.as_str(), failure.detail()),
             Err(TlsAcceptError::Limit(detail)) => (Reason::LimitConnections, Reason::LimitConnections.as_str(), detail),
         };
 
@@ -135,7 +130,7 @@ impl TlsTerminator {
         let hello = read_client_hello(endpoint, tcp, source).await?;
         let Ok(permit) = timeout(HANDSHAKE_QUEUE_TIMEOUT, endpoint.acquire_handshake(source)).await else {
             Stream::Tcp(hello.io).abort().await;
-            return Err(TlsAcceptError::Limit(DETAIL_HANDSHAKES));
+            return Err(TlsAcceptError::Limit(DetailCode::Handshakes));
         };
 
         let config = select_alpn(config, &hello.client_hello(), mutual);
@@ -275,7 +270,7 @@ async fn run_evictable<T>(
     tokio::select! {
         biased;
         result = timeout(time_limit, step) => result.map_err(|_| TlsAcceptError::Failed(HandshakeError::Timeout)),
-        () = eviction.evicted() => Err(TlsAcceptError::Limit(DETAIL_SILENT)),
+        () = eviction.evicted() => Err(TlsAcceptError::Limit(DetailCode::Silent)),
     }
 }
 

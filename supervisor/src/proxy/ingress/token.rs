@@ -162,7 +162,7 @@ fn is_token_byte(byte: u8) -> bool {
 fn deny(record: &mut Record, error: TokenError) -> Reason {
     let reason = if error == TokenError::KeysUnavailable { Reason::TokenKeysUnavailable } else { Reason::TokenInvalid };
     record.deny(reason);
-    record.set_detail(error.as_str());
+    record.set_detail(error.detail());
     reason
 }
 

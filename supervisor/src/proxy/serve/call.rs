@@ -168,7 +168,7 @@ impl CallState {
                 Reason::BodyTimeout => record.reject(reason),
                 Reason::CredentialUnavailable => {
                     record.reject(reason);
-                    record.set_detail(credentials::InjectionError::ChunkSignatures.as_str());
+                    record.set_detail(credentials::InjectionError::ChunkSignatures.detail());
                 }
                 _ if meter.is_aborted() => {
                     record.set_close_reason(Reason::Aborted);
@@ -181,7 +181,7 @@ impl CallState {
 
         self.violation_recorded.set(true);
         record.reject(Reason::Malformed);
-        record.set_detail(error.reason.as_str());
+        record.set_detail(error.reason.detail());
         record.set_fault(error.text);
         record.set_close_reason(Reason::Malformed);
         Ok(Reason::Malformed)
@@ -196,6 +196,6 @@ impl CallState {
         let validator = self.validator.as_ref()?;
         let error = validator.diagnostic()?.clone();
         let decision_id = validator.decision_id().map(str::to_owned);
-        Some(ProtocolViolation { detail: error.reason.as_str(), fault: Some(error), decision_id })
+        Some(ProtocolViolation { detail: error.reason.detail(), fault: Some(error), decision_id })
     }
 }

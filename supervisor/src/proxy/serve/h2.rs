@@ -17,7 +17,7 @@ use futures_util::stream::FuturesUnordered;
 use h2::server::{Builder, Connection, SendResponse};
 use h2::{Reason as ErrorCode, RecvStream};
 use http::{Request, StatusCode};
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 use nova_framing::{
     CountedIo, FloodReason, FloodSignal, PeerRole, RejectReason, RejectedStreams, ResetBudget, StreamRejection,
 };
@@ -259,12 +259,12 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
         let mut record = self.side.new_record();
         let (reason, detail) = match rejection {
             StreamRejection::Reset(code) if ErrorCode::from(code) == ErrorCode::REFUSED_STREAM => {
-                (Reason::LimitConnections, "h2_streams")
+                (Reason::LimitConnections, DetailCode::H2Streams)
             }
-            StreamRejection::Reset(_) => (Reason::Malformed, "h2_stream_error"),
+            StreamRejection::Reset(_) => (Reason::Malformed, DetailCode::H2StreamError),
             StreamRejection::Responded => {
                 record.set_status(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE.as_u16());
-                (Reason::Malformed, RejectReason::HeadTooLarge.as_str())
+                (Reason::Malformed, RejectReason::HeadTooLarge.detail())
             }
         };
 
@@ -317,7 +317,7 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
 }
 
 fn flood_outcome(flood: FloodReason) -> ServeOutcome {
-    ServeOutcome { reason: Reason::Malformed, violation: Some(flood.as_str().into()) }
+    ServeOutcome { reason: Reason::Malformed, violation: Some(flood.detail().into()) }
 }
 
 /// Maps an h2 connection error to an outcome. Client protocol errors count as violations; h2 has already sent GOAWAY
@@ -326,12 +326,12 @@ fn error_outcome(error: &h2::Error) -> ServeOutcome {
     log_cause!(error, "HTTP/2 client connection failed");
     let error_code = if error.is_library() { error.reason() } else { None };
     let detail = error_code.map(|code| match code {
-        ErrorCode::ENHANCE_YOUR_CALM => "h2_flood",
-        ErrorCode::FLOW_CONTROL_ERROR => "h2_flow_control",
-        ErrorCode::FRAME_SIZE_ERROR => "h2_frame_size",
-        ErrorCode::COMPRESSION_ERROR => "h2_compression",
-        ErrorCode::STREAM_CLOSED => "h2_stream_closed",
-        _ => "h2_protocol",
+        ErrorCode::ENHANCE_YOUR_CALM => DetailCode::H2Flood,
+        ErrorCode::FLOW_CONTROL_ERROR => DetailCode::H2FlowControl,
+        ErrorCode::FRAME_SIZE_ERROR => DetailCode::H2FrameSize,
+        ErrorCode::COMPRESSION_ERROR => DetailCode::H2Compression,
+        ErrorCode::STREAM_CLOSED => DetailCode::H2StreamClosed,
+        _ => DetailCode::H2Protocol,
     });
 
     let reason = if detail.is_some() { Reason::Malformed } else { Reason::Reset };

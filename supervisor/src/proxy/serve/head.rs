@@ -27,7 +27,7 @@ pub fn check_fields(
         return Ok(());
     }
     nova_framing::check_request(head, limits).map_err(|rejection| {
-        record.set_detail(rejection.as_str());
+        record.set_detail(rejection.detail());
         record.set_fault(RejectionDiagnostic::for_fields(rejection, head, limits).text);
         Reason::Malformed
     })

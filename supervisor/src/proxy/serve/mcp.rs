@@ -169,7 +169,7 @@ fn set_framing_headers(head: &mut request::Parts, body_len: usize) {
 
 fn reject(error: McpError, record: &mut Record) -> Box<Response<ResponseBody>> {
     record.deny(Reason::McpMalformed);
-    record.set_detail(error.into());
+    record.set_detail(error.detail());
     record.set_fault(error.to_string());
 
     let body = mcp::encode_error(&Value::Null, mcp::INVALID_REQUEST, record.fault_text(), record.reported_id());

@@ -31,7 +31,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use http::{Method, Request, Response, Uri, request};
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 use nova_framing::{RejectionDiagnostic, unescape_target};
 use tracing::Instrument;
 
@@ -233,7 +233,7 @@ pub struct ServeOutcome {
 /// A protocol violation that is not attributable to a request.
 pub struct ProtocolViolation {
     /// Audit detail that identifies the violated rule.
-    detail: &'static str,
+    detail: DetailCode,
     /// Human-readable description of the violation.
     fault: Option<RejectionDiagnostic>,
     /// The decision ID sent to the client, if an error response was written.
@@ -253,8 +253,8 @@ impl ProtocolViolation {
     }
 }
 
-impl From<&'static str> for ProtocolViolation {
-    fn from(detail: &'static str) -> Self {
+impl From<DetailCode> for ProtocolViolation {
+    fn from(detail: DetailCode) -> Self {
         Self { detail, fault: None, decision_id: None }
     }
 }

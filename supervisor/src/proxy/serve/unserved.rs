@@ -4,13 +4,10 @@
 use std::rc::Rc;
 
 use http::Method;
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 
 use super::{CallState, ProxySide};
 use crate::conn::body::InFlight;
-
-/// Audit detail for an unprocessed request.
-const DETAIL_UNSERVED: &str = "unserved";
 
 /// A guard that writes an audit record for a received request if it is dropped before processing begins.
 pub(super) struct UnservedGuard<'a, S: ProxySide> {
@@ -53,6 +50,6 @@ pub(super) fn record_unserved(side: &impl ProxySide, close_reason: Reason, metho
         other => other,
     });
 
-    record.set_detail(DETAIL_UNSERVED);
+    record.set_detail(DetailCode::Unserved);
     record.set_close_reason(close_reason);
 }

@@ -48,7 +48,7 @@ pub(super) async fn proxy_upgraded(
     record.set_close_reason(outcome.close);
 
     if outcome.close == Reason::TokenInvalid {
-        record.set_detail(TokenError::Expired.as_str());
+        record.set_detail(TokenError::Expired.detail());
     }
 
     outcome.close

@@ -190,7 +190,7 @@ async fn enforce_time_limit(sessions: &Sessions, is_timed_out: &mut bool) {
 async fn connect_guest(sessions: &Sessions) -> Result<GuestStream, MonitorError> {
     loop {
         match sessions.config.open_console().await {
-            Err(DialError::Transport(_) | DialError::Timeout) => {
+            Err(DialError::Transport(_) | DialError::WrongPeer(_) | DialError::Timeout) => {
                 let _ = timeout(CONNECT_INTERVAL, sessions.accepted.notified()).await;
             }
             result => return result.map_err(MonitorError::Refused),

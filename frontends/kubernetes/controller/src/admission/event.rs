@@ -8,9 +8,8 @@ use std::sync::Arc;
 use k8s_openapi::api::events::v1::Event;
 use kube::runtime::watcher::Config;
 use kube::{Api, Client, ResourceExt};
-use nova_daemon::audit::RECORD_ANNOTATION;
+use nova_audit::{RECORD_ANNOTATION, Record};
 use nova_kube_api::names::workload_id;
-use serde::Deserialize;
 
 use crate::cache::{Cache, Watches};
 use crate::pods::PodInfo;
@@ -21,14 +20,6 @@ pub struct PodDirectory {
     unfinished: Cache<PodInfo>,
     /// The last call of a Job may be reported after its pod has finished.
     finished: Cache<PodInfo>,
-}
-
-/// The fields of an audit record that name its pod.
-#[derive(PartialEq, Deserialize)]
-struct RecordSubject {
-    tenant: String,
-    workload: String,
-    pod_uid: String,
 }
 
 impl PodDirectory {
@@ -61,8 +52,9 @@ fn is_reported_by_own_node(event: &Event, pod: &PodInfo) -> bool {
         return false;
     }
 
-    let Some(record) = event.annotations().get(RECORD_ANNOTATION) else { return true };
+    let Some(line) = event.annotations().get(RECORD_ANNOTATION) else { return true };
+    let Ok(record) = Record::parse(line) else { return false };
+
     let workload = workload_id(&pod.service_account);
-    let expected = RecordSubject { tenant: pod.namespace.clone(), workload, pod_uid: pod.uid.clone() };
-    serde_json::from_str::<RecordSubject>(record).is_ok_and(|subject| subject == expected)
+    record.tenant() == pod.namespace && record.workload() == workload && record.pod_uid() == pod.uid
 }

@@ -1,6 +1,8 @@
 //! `nova allow`.
 
 use anyhow::{Context, ensure};
+use nova_audit::Verdict;
+use nova_daemon::audit::LogReader;
 use nova_engine::explain::ForecastVerdict;
 use nova_engine::input::Input;
 use nova_local::home::Home;
@@ -9,7 +11,7 @@ use nova_local_api::{Destination, Grant, GrantOption, HTTPS_PORT, Scheme};
 
 use super::cluster::ClusterArgs;
 use super::event::Event;
-use super::log::{self, Log};
+use super::log;
 use super::manifest::{self, Manifest};
 use super::proposal::{Proposal, Restriction};
 use super::suggest;
@@ -63,7 +65,7 @@ pub(crate) fn allow_in_cluster(args: &AllowArgs) -> anyhow::Result<()> {
 
     let (copy, logs, event) = args.cluster.find(&args.target)?;
     copy.check_origin(&event)?;
-    ensure!(event.is_failure() || event.text("verdict") == "would_deny", "{} was not denied", event.id());
+    ensure!(event.is_failure() || event.verdict() == Some(Verdict::WouldDeny), "{} was not denied", event.id());
 
     let manifest = manifest::propose(&event, &logs, args.restriction().as_ref());
     let Manifest { yaml, warnings } = manifest.with_context(|| format!("cannot allow {}", event.call()))?;
@@ -114,17 +116,17 @@ pub(super) struct PendingGrant {
 /// Describes the grant that allows a denied call, and returns it if it can be added. Changes nothing.
 pub(super) fn plan(
     home: &Home,
-    logs: &[Log],
+    logs: &[LogReader],
     event: &Event,
     only: Option<&Restriction<'_>>,
 ) -> anyhow::Result<(String, Option<PendingGrant>)> {
     let id = event.id();
-    let name = escape(event.text("workload"));
+    let name = escape(event.workload());
     ensure!(event.is_failure(), "{id} was not denied");
     ensure!(!event.is_syscall(), "{id} is a system call, which no network rule allows. {}", why::profile_advice(event));
 
     let refusal = || format!("cannot allow {} (see `nova why {id}`)", event.call());
-    let input = Input::from_audit_record(&event.0)?;
+    let input = event.input()?;
     let input = input.context("it was rejected before any rule applied").with_context(refusal)?;
     let mut proposal = local_proposal(home, event, &input, logs, only).with_context(refusal)?;
     let Some(workload) = owner(home, event)? else {

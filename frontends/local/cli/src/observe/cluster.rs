@@ -9,11 +9,11 @@ use std::io::Write;
 use std::os::fd::AsRawFd;
 
 use anyhow::{Context, anyhow, bail, ensure};
-use nova_daemon::audit::RECORD_ANNOTATION;
+use nova_audit::{Field, RECORD_ANNOTATION, Record};
+use nova_daemon::audit::LogReader;
 use serde_json::Value;
 
-use super::event::Event;
-use super::log::{Log, raw_field};
+use super::event::{Event, decision_id};
 use crate::kubectl::{Kubectl, text};
 use crate::output::escape;
 
@@ -80,7 +80,7 @@ impl ClusterArgs {
     }
 
     /// Fetches the records and finds a decision. The logs are readable as long as the first value lives.
-    pub(super) fn find(&self, id: &str) -> anyhow::Result<(ClusterLog<'_>, [Log; 1], Event)> {
+    pub(super) fn find(&self, id: &str) -> anyhow::Result<(ClusterLog<'_>, [LogReader; 1], Event)> {
         let coverage = match self.audit_logs {
             Some(_) => "only the end of each node's log is read",
             None => "Events expire, and omit allowed calls and most repeats; check --namespace, or try --audit-logs",
@@ -97,7 +97,7 @@ impl ClusterArgs {
             Some(nova_namespace) => self.fetch_logs(nova_namespace)?,
             None => self.fetch_events()?,
         };
-        records.sort_by(|a, b| raw_field(&a.line, "time").cmp(&raw_field(&b.line, "time")));
+        records.sort_by(|a, b| Field::Time.peek(&a.line).cmp(&Field::Time.peek(&b.line)));
         Ok(records)
     }
 
@@ -128,10 +128,10 @@ impl ClusterArgs {
 
 impl<'a> ClusterLog<'a> {
     /// Fetches the records, which become the history of the returned log.
-    pub(super) fn open(args: &'a ClusterArgs) -> anyhow::Result<(Self, Log)> {
+    pub(super) fn open(args: &'a ClusterArgs) -> anyhow::Result<(Self, LogReader)> {
         let mut copy = Self { args, file: tempfile::tempfile()?, seen: HashSet::new() };
         copy.refresh()?;
-        let log = Log::open(format!("/proc/self/fd/{}", copy.file.as_raw_fd()).into())?;
+        let log = LogReader::open(format!("/proc/self/fd/{}", copy.file.as_raw_fd()).into())?;
         Ok((copy, log))
     }
 
@@ -185,9 +185,9 @@ pub(super) fn event_records(kubectl: &Kubectl, scope: &[&str]) -> anyhow::Result
 pub(super) fn record_of(event: &Value) -> Option<NodeRecord> {
     let metadata = &event["metadata"];
     let line = metadata["annotations"][RECORD_ANNOTATION].as_str().filter(|line| !line.contains('\n'))?;
-    let record: Value = serde_json::from_str(line).ok()?;
+    let record = Record::parse(line).ok()?;
 
-    let tenant = record["tenant"].as_str()?;
+    let tenant = record.tenant();
     let namespace = metadata["namespace"].as_str()?;
     let node = event["reportingInstance"].as_str()?.to_owned();
     if tenant == namespace { Some(NodeRecord { node, line: line.to_owned() }) } else { None }
@@ -195,11 +195,11 @@ pub(super) fn record_of(event: &Value) -> Option<NodeRecord> {
 
 /// Returns the node that supplied `event`. Fails if another one uses the same ID, as a forgery would to replace it.
 pub(super) fn reporter<'a>(records: &'a HashSet<NodeRecord>, event: &Event) -> anyhow::Result<&'a str> {
-    let is_source = |record: &&NodeRecord| serde_json::from_str::<Value>(&record.line).is_ok_and(|own| own == event.0);
+    let is_source = |record: &&NodeRecord| Record::parse(&record.line).is_ok_and(|own| own == *event.record());
     let sources: Vec<_> = records.iter().filter(is_source).collect();
     let source = *sources.first().context("no node has reported this decision")?;
 
-    // With duplicate keys, lines that are found under different IDs can parse to the same record.
+    // With an ID nested in an unknown field, lines that are found under different IDs can parse to the same record.
     let ids: HashSet<_> = sources.iter().map(|source| decision_id(&source.line)).collect();
     if let Some(other) =
         records.iter().find(|other| other.node != source.node && ids.contains(&decision_id(&other.line)))
@@ -214,9 +214,5 @@ pub(super) fn reporter<'a>(records: &'a HashSet<NodeRecord>, event: &Event) -> a
 pub(super) fn runs_workload(config: &Value, event: &Event) -> bool {
     let pods = config["spec"]["pods"].as_object().into_iter().flatten();
     let mut endpoints = pods.map(|(_, pod)| &pod["endpoint"]);
-    endpoints.any(|own| own["tenant"] == event.text("tenant") && own["workload_id"] == event.text("workload"))
-}
-
-fn decision_id(line: &str) -> Option<&str> {
-    raw_field(line, "decision_id").or_else(|| raw_field(line, "id"))
+    endpoints.any(|own| own["tenant"] == event.tenant() && own["workload_id"] == event.workload())
 }

@@ -3,69 +3,71 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
+use std::sync::LazyLock;
 
 use anyhow::{Context, bail, ensure};
-use nova_engine::input::McpMessage;
+use nova_audit::{
+    Code, DetailCode, Direction, Field, NetworkRecord, Outcome, Reason, Record, RecordKind, SyscallEvent, SyscallKind,
+    SyscallReason, Verdict,
+};
+use nova_daemon::audit::LogReader;
+use nova_engine::input::{AuditInputError, Input, McpMessage};
 use nova_local_api::Workload;
-use serde_json::Value;
+use serde_json::{Map, Value};
 use sha2::{Digest, Sha256};
 
-use super::log::{Log, raw_field};
 use crate::output::{self, escape};
 
-/// The detail of a request that was forwarded without the app's own credential.
-pub(super) const CREDENTIALS_REMOVED: &str = "app_credentials_removed";
 const SHORT_ID_LEN: usize = 8;
-/// Reasons that the verdict already conveys.
-const PLAIN_REASONS: [&str; 7] = ["rule", "connect", "listed", "recorded", "no_grant", "l7_mismatch", "mcp_mismatch"];
-/// Reasons that say only that one side went away.
-const HANGUP_REASONS: [&str; 4] = ["aborted", "done", "draining", "reset"];
 /// Failures of the destination or of the guest's trust in it, which affect any call to it.
-const DESTINATION_FAILURES: [&str; 11] = [
-    "address_forbidden",
-    "callee_unavailable",
-    "client_rejected_ca",
-    "guest_refused",
-    "guest_unreachable",
-    "intercept_needs_restart",
-    "resolve_failed",
-    "upstream_identity",
-    "upstream_proxy",
-    "upstream_refused",
-    "upstream_timeout",
+const DESTINATION_FAILURES: [Reason; 11] = [
+    Reason::AddressForbidden,
+    Reason::CalleeUnavailable,
+    Reason::ClientRejectedCa,
+    Reason::GuestRefused,
+    Reason::GuestUnreachable,
+    Reason::InterceptNeedsRestart,
+    Reason::ResolveFailed,
+    Reason::UpstreamIdentity,
+    Reason::UpstreamProxy,
+    Reason::UpstreamRefused,
+    Reason::UpstreamTimeout,
 ];
 
+/// An audit record, which may also stand for the repetitions of its call.
 #[derive(Debug, Clone)]
-pub(super) struct Event(pub(super) Value);
-
-/// The result of a call for the app. The audit log's `deny` and `error` also cover connections that need no attention.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Outcome {
-    Allowed,
-    Denied,
-    /// The call failed before a response.
-    Failed,
-    /// The server ended a response by closing the connection, or by stalling.
-    Closed,
-    /// A connection ended without carrying a call.
-    Unused,
+pub(super) struct Event {
+    record: Record,
+    /// The record as it was written, with any fields that this release does not know.
+    line: String,
+    count: u64,
+    /// The time of the latest call.
+    time: String,
 }
 
 impl Event {
+    /// Parses a line of any kind. Returns `None` if it is damaged.
+    pub(super) fn from_line(line: &str) -> Option<Self> {
+        let record = Record::parse(line).ok()?;
+        Some(Self { line: line.to_owned(), count: record.count(), time: record.time().to_owned(), record })
+    }
+
     /// Parses a line. Returns `None` unless it reports a decision that no other record reports.
     pub(super) fn parse(line: &str) -> Option<Self> {
-        let event = Self(serde_json::from_str(line).ok()?);
-        let is_redundant = match event.text("verdict") {
-            "" => true,
-            "allow" if event.is_lookup() => false,
-            "allow" => matches!(event.text("kind"), "close" | "lost" | "connection") || event.reason() == "connect",
+        let event = Self::from_line(line)?;
+        let is_end =
+            matches!(event.network().kind.known(), Some(RecordKind::Close | RecordKind::Lost | RecordKind::Connection));
+        let is_redundant = match event.record.verdict() {
+            Code::Absent => true,
+            Code::Known(Verdict::Allow) if event.is_lookup() => false,
+            Code::Known(Verdict::Allow) => is_end || event.reason() == Some(Reason::Connect),
             _ => event.is_hangup(),
         };
         if is_redundant { None } else { Some(event) }
     }
 
     /// Returns the newest record with this decision ID, or with the only short ID that starts with `id`.
-    pub(super) fn find(logs: &[Log], id: &str) -> anyhow::Result<Self> {
+    pub(super) fn find(logs: &[LogReader], id: &str) -> anyhow::Result<Self> {
         ensure!(!id.is_empty(), "the ID is empty: see `nova observe`");
 
         let is_full = id.contains('-');
@@ -95,50 +97,55 @@ impl Event {
 
     /// Returns the decision ID and the record of `line` if it matches `id`, a full ID or the prefix of a short one.
     fn parse_matching<'a>(line: &'a str, id: &str, is_full: bool) -> Option<(&'a str, Self)> {
-        let full = raw_field(line, "decision_id").or_else(|| raw_field(line, "id"))?;
+        let full = decision_id(line)?;
         let is_match = if is_full { full == id } else { short_id(full).starts_with(id) };
         if !is_match {
             return None;
         }
 
         // A prefix only has to be unique among the records that `observe` shows.
-        let event = if is_full { Self(serde_json::from_str(line).ok()?) } else { Self::parse(line)? };
+        let event = if is_full { Self::from_line(line)? } else { Self::parse(line)? };
         Some((full, event))
     }
 
     /// Returns the callee's record of the call that has the decision ID `id` on the caller's side.
-    pub(super) fn by_call_id(logs: &[Log], id: &str) -> anyhow::Result<Option<Self>> {
-        Self::newest(logs, ("call_id", id), |_| true)
+    pub(super) fn by_call_id(logs: &[LogReader], id: &str) -> anyhow::Result<Option<Self>> {
+        Self::newest(logs, Field::CallId, id, |_| true)
     }
 
     /// Returns the newest event that shows whether this pod can reach the same destination.
-    pub(super) fn last_contact(&self, logs: &[Log]) -> anyhow::Result<Option<Self>> {
+    pub(super) fn last_contact(&self, logs: &[LogReader]) -> anyhow::Result<Option<Self>> {
+        let own = self.network();
         self.newest_for_host(logs, |other| {
-            let is_same = ["pod_uid", "direction", "dest_port"].iter().all(|field| other.0[field] == self.0[field])
-                && other.0["input"]["protocol"] == self.0["input"]["protocol"];
-            is_same && (other.text("verdict") == "allow" || other.is_destination_failure())
+            let record = other.network();
+            let is_same = record.pod_uid == own.pod_uid
+                && record.direction == own.direction
+                && record.dest_port == own.dest_port
+                && record.protocol() == own.protocol();
+            is_same && (other.verdict() == Some(Verdict::Allow) || other.is_destination_failure())
         })
     }
 
     /// Returns the newest event for the same host that satisfies `predicate`.
     pub(super) fn newest_for_host(
         &self,
-        logs: &[Log],
+        logs: &[LogReader],
         predicate: impl Fn(&Self) -> bool,
     ) -> anyhow::Result<Option<Self>> {
-        Self::newest(logs, ("dest_host", self.text("dest_host")), predicate)
+        Self::newest(logs, Field::DestHost, &self.network().dest_host, predicate)
     }
 
     /// Returns the newest event that has a field with this value and satisfies `predicate`.
     pub(super) fn newest(
-        logs: &[Log],
-        (field, value): (&str, &str),
+        logs: &[LogReader],
+        field: Field,
+        value: &str,
         predicate: impl Fn(&Self) -> bool,
     ) -> anyhow::Result<Option<Self>> {
         let mut found = Vec::new();
         for log in logs {
             log.history(|line| {
-                if raw_field(line, field) == Some(value)
+                if field.peek(line) == Some(value)
                     && let Some(event) = Self::parse(line)
                     && predicate(&event)
                 {
@@ -150,44 +157,110 @@ impl Event {
             })?;
         }
 
-        Ok(found.into_iter().max_by(|a, b| a.text("time").cmp(b.text("time"))))
+        Ok(found.into_iter().max_by(|a, b| a.time().cmp(b.time())))
     }
 
-    /// Returns a string field, or an empty string. It is not escaped.
-    pub(super) fn text(&self, field: &str) -> &str {
-        self.0[field].as_str().unwrap_or_default()
+    pub(super) fn record(&self) -> &Record {
+        &self.record
     }
 
-    pub(super) fn reason(&self) -> &str {
-        self.text("reason")
+    /// Returns the fields of a network call. They are all empty for any other record.
+    pub(super) fn network(&self) -> &NetworkRecord {
+        static EMPTY: LazyLock<NetworkRecord> = LazyLock::new(NetworkRecord::default);
+        match &self.record {
+            Record::Network(record) => record,
+            Record::Syscall(_) | Record::Log(_) => &EMPTY,
+        }
+    }
+
+    pub(super) fn syscall(&self) -> Option<&SyscallEvent> {
+        match &self.record {
+            Record::Syscall(record) => Some(&record.event),
+            Record::Network(_) | Record::Log(_) => None,
+        }
+    }
+
+    /// Returns the record as it was written, for `--json`.
+    pub(super) fn to_json(&self) -> Map<String, Value> {
+        serde_json::from_str(&self.line).unwrap_or_default()
+    }
+
+    /// Returns the policy's input, or `None` if no policy was evaluated.
+    pub(super) fn input(&self) -> Result<Option<Input>, AuditInputError> {
+        Input::from_audit_record(self.network())
+    }
+
+    /// Counts `other` as a repetition of this call.
+    pub(super) fn add_repetition(&mut self, other: &Self) {
+        self.count += other.count;
+        if other.time > self.time {
+            self.time.clone_from(&other.time);
+        }
+    }
+
+    /// Treats the call as if the app had not dialed a Kubernetes Service.
+    pub(super) fn forget_service(&mut self) {
+        if let Record::Network(record) = &mut self.record {
+            record.dest_service.clear();
+        }
+    }
+
+    pub(super) fn time(&self) -> &str {
+        &self.time
+    }
+
+    pub(super) fn tenant(&self) -> &str {
+        self.record.tenant()
+    }
+
+    pub(super) fn workload(&self) -> &str {
+        self.record.workload()
+    }
+
+    pub(super) fn pod_uid(&self) -> &str {
+        self.record.pod_uid()
+    }
+
+    pub(super) fn verdict(&self) -> Option<Verdict> {
+        self.record.verdict().known()
+    }
+
+    /// Returns the reason of a network call, if this release knows it.
+    pub(super) fn reason(&self) -> Option<Reason> {
+        self.network().reason.known()
+    }
+
+    pub(super) fn reason_label(&self) -> &str {
+        self.record.reason_label()
+    }
+
+    pub(super) fn detail(&self) -> Option<DetailCode> {
+        self.network().detail_code()
     }
 
     pub(super) fn is_syscall(&self) -> bool {
-        self.0["direction"].is_null()
+        self.syscall().is_some()
+    }
+
+    pub(super) fn is_inbound(&self) -> bool {
+        self.network().direction == Direction::Ingress
+    }
+
+    pub(super) fn is_outbound(&self) -> bool {
+        self.network().direction == Direction::Egress
+    }
+
+    /// Returns the caller's decision ID if this is the callee's record of a call between workloads.
+    pub(super) fn call_id(&self) -> Option<&str> {
+        Some(self.network().call_id.as_str()).filter(|id| !id.is_empty())
     }
 
     fn is_lookup(&self) -> bool {
-        self.0["query"].is_string()
+        !self.network().query.is_empty()
     }
 
     pub(super) fn outcome(&self) -> Outcome {
-        // The supervisor answers a failed request with one of these itself.
-        let has_response = self.0["status"].as_u64().is_some_and(|status| !(502..=504).contains(&status))
-            && self.0["grpc_status"].is_null();
-        match (self.text("verdict"), self.reason()) {
-            ("deny", "idle_timeout" | "bad_hello") => Outcome::Unused,
-            // The guest's own services connect while it starts and stops.
-            ("deny", "endpoint_not_ready")
-                if self.text("kind") == "connection" && self.text("direction") == "egress" =>
-            {
-                Outcome::Unused
-            }
-            ("error", "upstream_closed" | "upstream_timeout") if has_response => Outcome::Closed,
-            ("error", "callee_denied") => Outcome::Denied,
-            ("error", _) | ("deny", "handshake_timeout") => Outcome::Failed,
-            ("deny", _) => Outcome::Denied,
-            _ => Outcome::Allowed,
-        }
+        self.record.outcome().unwrap_or(Outcome::Unused)
     }
 
     /// Returns whether the app attempted a call that was denied, or that failed before a response.
@@ -196,58 +269,58 @@ impl Event {
     }
 
     pub(super) fn is_hangup(&self) -> bool {
-        HANGUP_REASONS.contains(&self.reason())
+        self.reason().is_some_and(Reason::is_hangup)
     }
 
     /// Returns whether the supervisor that wrote the record refused the call.
     pub(super) fn is_denial(&self) -> bool {
-        let is_refused = self.text("verdict") == "deny" && self.outcome() == Outcome::Denied && !self.is_hangup();
-        is_refused || self.reason() == "address_forbidden"
+        let is_refused =
+            self.verdict() == Some(Verdict::Deny) && self.outcome() == Outcome::Denied && !self.is_hangup();
+        is_refused || self.reason() == Some(Reason::AddressForbidden)
     }
 
     /// Returns whether this is an outbound call that was denied as the user expected.
     pub(super) fn is_ignored_by(&self, workload: &Workload) -> bool {
-        let lacks_grant = matches!(self.reason(), "no_grant" | "l7_mismatch");
-        lacks_grant && self.text("direction") == "egress" && workload.ignores(self.text("dest_host"))
+        let lacks_grant = matches!(self.reason(), Some(Reason::NoGrant | Reason::L7Mismatch));
+        lacks_grant && self.is_outbound() && workload.ignores(&self.network().dest_host)
     }
 
     /// Returns whether only audit mode allowed the call, which may then have failed.
     pub(super) fn needed_audit_mode(&self) -> bool {
-        ["verdict", "reason", "policy_reason"].iter().any(|field| self.text(field) == "would_deny")
+        let record = self.network();
+        record.verdict == Verdict::WouldDeny
+            || record.reason == Reason::WouldDeny
+            || record.policy_reason == Reason::WouldDeny
     }
 
     /// Returns whether the server refused a request whose credential was removed. GitHub does so with 404.
     pub(super) fn lacked_credential(&self) -> bool {
-        self.text("detail") == CREDENTIALS_REMOVED && matches!(self.0["status"].as_u64(), Some(401 | 403 | 404))
-    }
-
-    /// Returns the method that the request asks the server to execute instead of its own.
-    pub(super) fn method_override(&self) -> Option<&str> {
-        self.0["input"]["method_override"].as_str().filter(|method| *method != self.text("method"))
+        self.detail() == Some(DetailCode::AppCredentialsRemoved)
+            && matches!(self.network().status, Some(401 | 403 | 404))
     }
 
     /// Returns the destination port as the app knows it. The record has a nominal number for a forwarded port, whose
     /// name ends in the real one, and for a published port, which yields `None`.
-    pub(super) fn port(&self) -> Option<u64> {
-        let name = if self.text("direction") == "ingress" { self.text("dest_host") } else { "" };
+    pub(super) fn port(&self) -> Option<u16> {
+        let name = if self.is_inbound() { self.network().dest_host.as_str() } else { "" };
         match name.strip_prefix("forward-").and_then(|name| name.split_once('-')) {
             Some((_, target)) => target.parse().ok(),
             None if name.starts_with("published-") => None,
-            None => self.0["dest_port"].as_u64(),
+            None => self.network().dest_port,
         }
     }
 
     pub(super) fn is_destination_failure(&self) -> bool {
-        self.is_failure() && DESTINATION_FAILURES.contains(&self.reason())
+        self.is_failure() && self.reason().is_some_and(|reason| DESTINATION_FAILURES.contains(&reason))
     }
 
     /// Returns the number of calls that the record stands for.
     pub(super) fn count(&self) -> u64 {
-        self.0["count"].as_u64().unwrap_or(1)
+        self.count
     }
 
     pub(super) fn full_id(&self) -> &str {
-        self.text(if self.is_syscall() { "id" } else { "decision_id" })
+        self.record.id()
     }
 
     /// Returns the short ID, or `-` for a record that only counts calls.
@@ -266,8 +339,8 @@ impl Event {
         if self.count() > 1 {
             suffix += &format!(" x{}", self.count());
         }
-        if !PLAIN_REASONS.contains(&self.reason()) {
-            suffix += &format!(" ({})", escape(self.reason()));
+        if !self.has_plain_reason() {
+            suffix += &format!(" ({})", escape(self.reason_label()));
         }
 
         let [before, name, mut after] = self.call_parts();
@@ -279,9 +352,9 @@ impl Event {
         let mut before = output::truncate(&before, "OPTIONS as DELETE ".len());
         let mut after_len = after.len().min(":65535/...".len());
         // The tool says more than the method and path, which are always the same.
-        if !self.text("mcp_tool").is_empty() && self.text("direction") == "egress" {
+        if !self.network().mcp_tool.is_empty() && self.is_outbound() {
             before.clear();
-            after = format!(" tool={}", escape(self.text("mcp_tool")));
+            after = format!(" tool={}", escape(&self.network().mcp_tool));
             after_len = after.len().min(width / 2);
         }
 
@@ -298,58 +371,104 @@ impl Event {
         output::truncate(&format!("{before}{name}{after}"), width.saturating_sub(suffix.len())) + &suffix
     }
 
-    /// Returns the name and port that the app dialed, or the Service if it dialed an address.
-    fn dialed(&self) -> &str {
-        let dialed = self.text("dest_dialed");
-        if dialed.parse::<SocketAddr>().is_ok() { self.text("dest_service") } else { dialed }
+    /// Returns whether the verdict already conveys the reason.
+    fn has_plain_reason(&self) -> bool {
+        match self.syscall() {
+            Some(event) => matches!(event.reason.known(), Some(SyscallReason::Listed | SyscallReason::Recorded)),
+            None => matches!(
+                self.reason(),
+                Some(Reason::Rule | Reason::Connect | Reason::NoGrant | Reason::L7Mismatch | Reason::McpMismatch)
+            ),
+        }
     }
 
     /// Returns the escaped text before the host or program, its name, and the text after it.
     fn call_parts(&self) -> [String; 3] {
-        // For a Kubernetes Service, show what the app dialed instead of the workload behind it.
-        let (host, port) = match self.dialed().rsplit_once(':') {
-            Some((host, port)) => (host.trim_matches(['[', ']']), port.parse().ok()),
-            None => (self.text("dest_host"), self.0["dest_port"].as_u64()),
+        let record = self.network();
+        let is_count = record.kind == RecordKind::Summary
+            || self.syscall().is_some_and(|event| event.kind == SyscallKind::Dropped);
+        let mut parts = match self.syscall() {
+            _ if is_count => ["".into(), "calls over the log's limit".into(), "".into()],
+            Some(event) => syscall_parts(event),
+            None if self.is_inbound() => inbound_parts(record, self.port()),
+            None if self.is_lookup() => ["dns ".into(), record.query.clone(), "".into()],
+            None => outbound_parts(record),
         };
 
-        let name = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
-        let port = port.map(|port| format!(":{port}")).unwrap_or_default();
-        let overridden = self.method_override().map(|method| format!(" as {method}")).unwrap_or_default();
-        let mut parts = match (self.text("kind"), self.text("method"), self.text("path")) {
-            ("summary" | "dropped", ..) => ["".into(), "calls over the log's limit".into(), "".into()],
-            _ if !self.text("program").is_empty() => ["exec ".into(), self.text("program").into(), "".into()],
-            _ if !self.text("call").is_empty() => ["syscall ".into(), self.text("call").into(), "".into()],
-            (kind, ..) if self.is_syscall() => ["syscall ".into(), format!("supervisor {kind}"), "".into()],
-            _ if self.text("direction") == "ingress" => {
-                let peer = self.text("peer").rsplit('/').next().filter(|peer| !peer.is_empty());
-                let request = match (self.text("method"), self.port()) {
-                    ("", Some(port)) => format!(" to :{port}"),
-                    (method, _) => format!(" {method}{overridden} {}", self.text("path")),
-                };
-                let client = match self.0["input"]["peer_pod"]["namespace"].as_str() {
-                    Some(namespace) => format!("{} in {namespace}", self.text("src")),
-                    None => peer.unwrap_or(self.text("src")).to_owned(),
-                };
-                ["from ".into(), client, request.trim_end().into()]
-            }
-            _ if self.is_lookup() => ["dns ".into(), self.text("query").into(), "".into()],
-            _ if host.is_empty() => ["".into(), "a connection".into(), "".into()],
-            _ if port.is_empty() => ["ping ".into(), name, port],
-            _ if self.0["input"]["protocol"] == "udp" => ["udp ".into(), name, port],
-            (_, "" | "CONNECT", _) | (_, "SOCKS5", "" | "unparsed") => ["tcp ".into(), name, port],
-            (_, method, path) => {
-                let default = if self.0["intercepted"] == true { ":443" } else { ":80" };
-                let path = if path == "unparsed" { " (invalid path)" } else { path };
-                [format!("{method}{overridden} "), name, format!("{}{path}", if port == default { "" } else { &port })]
-            }
-        };
-
-        match (self.text("mcp_tool"), self.text("mcp_method")) {
+        match (record.mcp_tool.as_str(), record.mcp_method.as_str()) {
             ("", "" | McpMessage::EMPTY) => {}
             ("", method) => parts[2] += &format!(" {method}"),
             (tool, _) => parts[2] += &format!(" tool={tool}"),
         }
         parts.map(|part| escape(&part))
+    }
+}
+
+/// Returns the decision ID of a line without parsing it.
+pub(super) fn decision_id(line: &str) -> Option<&str> {
+    Field::DecisionId.peek(line).or_else(|| Field::Id.peek(line))
+}
+
+/// Returns whether a line has the verdict of a denied or failed call, without parsing it.
+pub(super) fn may_be_failure(line: &str) -> bool {
+    matches!(Field::Verdict.peek_code(line), Some(Verdict::Deny | Verdict::Error))
+}
+
+fn syscall_parts(event: &SyscallEvent) -> [String; 3] {
+    match (event.program(), event.call.as_str()) {
+        ("", "") => ["syscall ".into(), format!("supervisor {}", event.kind), "".into()],
+        ("", call) => ["syscall ".into(), call.into(), "".into()],
+        (program, _) => ["exec ".into(), program.into(), "".into()],
+    }
+}
+
+fn inbound_parts(record: &NetworkRecord, port: Option<u16>) -> [String; 3] {
+    let request = match port {
+        Some(port) if record.method.is_empty() => format!(" to :{port}"),
+        _ => format!(" {} {}", describe_method(record), record.path),
+    };
+
+    let peer = record.peer.rsplit('/').next().filter(|peer| !peer.is_empty());
+    let client = match record.peer_namespace() {
+        Some(namespace) => format!("{} in {namespace}", record.src),
+        None => peer.unwrap_or(&record.src).to_owned(),
+    };
+
+    ["from ".into(), client, request.trim_end().into()]
+}
+
+fn outbound_parts(record: &NetworkRecord) -> [String; 3] {
+    // For a Kubernetes Service, show what the app dialed instead of the workload behind it.
+    let (host, port) = match dialed(record).rsplit_once(':') {
+        Some((host, port)) => (host.trim_matches(['[', ']']), port.parse().ok()),
+        None => (record.dest_host.as_str(), record.dest_port),
+    };
+
+    let name = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
+    let port = port.map(|port| format!(":{port}")).unwrap_or_default();
+    match (record.method.as_str(), record.path.as_str()) {
+        _ if host.is_empty() => ["".into(), "a connection".into(), "".into()],
+        _ if port.is_empty() => ["ping ".into(), name, port],
+        _ if record.is_udp() => ["udp ".into(), name, port],
+        ("" | "CONNECT", _) | ("SOCKS5", "" | NetworkRecord::UNPARSED_PATH) => ["tcp ".into(), name, port],
+        (_, path) => {
+            let default = if record.intercepted { ":443" } else { ":80" };
+            let port = if port == default { "" } else { &port };
+            let path = if path == NetworkRecord::UNPARSED_PATH { " (invalid path)" } else { path };
+            [describe_method(record) + " ", name, format!("{port}{path}")]
+        }
+    }
+}
+
+/// Returns the name and port that the app dialed, or the Service if it dialed an address.
+fn dialed(record: &NetworkRecord) -> &str {
+    if record.dest_dialed.parse::<SocketAddr>().is_ok() { &record.dest_service } else { &record.dest_dialed }
+}
+
+fn describe_method(record: &NetworkRecord) -> String {
+    match record.method_override() {
+        Some(other) => format!("{} as {other}", record.method),
+        None => record.method.clone(),
     }
 }
 

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use anyhow::{Context, bail, ensure};
-use nova_engine::input::{Direction, Input, LOCAL_CA, OrdinaryPod};
+use nova_audit::{DetailCode, Direction, Reason};
+use nova_daemon::audit::LogReader;
+use nova_engine::input::{Input, LOCAL_CA, OrdinaryPod};
 use nova_local::rules::{grant_rule, slug};
 use nova_local_api::{Destination, Grant, Scheme};
 use nova_model::host::HOST_SERVICE_SUFFIX;
@@ -12,7 +14,6 @@ use nova_model::is_plain_name;
 use nova_policy::spec::{DestinationSpec, PodSelectorSpec, PortRef, RuleSpec, SourceSpec, TlsMode, Transport};
 
 use super::event::Event;
-use super::log::Log;
 use super::mcp;
 use super::proposal::{self, Proposal, Restriction};
 use crate::rules::yaml::{items, scalar};
@@ -67,9 +68,9 @@ pub(super) struct Manifest {
 ///
 /// # Errors
 /// Explains why no rule would help, or why none is proposed.
-pub(super) fn propose(event: &Event, logs: &[Log], only: Option<&Restriction<'_>>) -> anyhow::Result<Manifest> {
+pub(super) fn propose(event: &Event, logs: &[LogReader], only: Option<&Restriction<'_>>) -> anyhow::Result<Manifest> {
     ensure!(!event.is_syscall(), "it is a system call; add it to the container's SyscallProfile");
-    let input = Input::from_audit_record(&event.0)?.context("it was rejected before any rule applied")?;
+    let input = event.input()?.context("it was rejected before any rule applied")?;
     let ProposedRule { rule, warnings } = propose_rule(event, &input, logs, only)?;
     if only.is_none() {
         mcp::check_against_logs(event, &input, logs)?;
@@ -91,11 +92,17 @@ pub(super) fn propose(event: &Event, logs: &[Log], only: Option<&Restriction<'_>
 pub(super) fn propose_rule(
     event: &Event,
     input: &Input,
-    logs: &[Log],
+    logs: &[LogReader],
     only: Option<&Restriction<'_>>,
 ) -> anyhow::Result<ProposedRule> {
-    ensure!(event.reason() != "ceiling", "a PolicyCeiling forbids the destination; ask the cluster's administrator");
-    ensure!(event.text("detail") != "no_endpoints", "the Service had no endpoints; start its pods and repeat the call");
+    ensure!(
+        event.reason() != Some(Reason::Ceiling),
+        "a PolicyCeiling forbids the destination; ask the cluster's administrator"
+    );
+    ensure!(
+        event.detail() != Some(DetailCode::NoEndpoints),
+        "the Service had no endpoints; start its pods and repeat the call"
+    );
 
     let ends = Ends::of(event, input);
     let ProposedRule { mut rule, mut warnings } = match ends.destination(input) {
@@ -198,18 +205,18 @@ fn policy(event: &Event, namespace: &str, rule: &RuleSpec) -> String {
 
 impl<'a> Ends<'a> {
     pub(super) fn of(event: &'a Event, input: &'a Input) -> Self {
-        let namespace = event.text("tenant");
-        let local = |port| Peer::workload(namespace, event.text("workload"), port);
+        let namespace = event.tenant();
+        let local = |port| Peer::workload(namespace, event.workload(), port);
 
         match input.direction() {
             Direction::Ingress => {
                 let id = input.peer().filter(|_| input.peer_ca() == Some(LOCAL_CA));
-                let port = event.0["dest_port"].as_u64().and_then(|port| port.try_into().ok());
+                let port = event.network().dest_port;
                 Self { namespace, caller: id.and_then(Peer::from_spiffe_id), callee: local(port), service: None }
             }
             Direction::Egress => {
                 let named = Peer::from_host(input, ".svc").map(|peer| Peer { is_service: true, ..peer });
-                let service = Peer::from_service(event.text("dest_service")).or(named);
+                let service = Peer::from_service(&event.network().dest_service).or(named);
                 Self { namespace, caller: local(None), callee: Peer::from_host(input, ".nova"), service }
             }
         }

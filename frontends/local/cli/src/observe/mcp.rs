@@ -1,12 +1,22 @@
 //! Proposals for calls to a destination with MCP tool rules.
 
 use anyhow::ensure;
+use nova_audit::NetworkRecord;
+use nova_daemon::audit::LogReader;
 use nova_engine::input::Input;
 use nova_local::rules::mcp::names_server;
 use nova_local_api::{Grant, Workload};
 
 use super::event::Event;
-use super::log::Log;
+
+/// A destination of one workload.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ServerKey {
+    tenant: String,
+    workload: String,
+    host: String,
+    port: Option<u16>,
+}
 
 /// Refuses to propose an ordinary grant for a request to an MCP server, if it may carry a message to another path.
 pub(super) fn check_other_path(input: &Input) -> anyhow::Result<()> {
@@ -25,13 +35,13 @@ pub(super) fn check_against_grants(proposed: &Grant, input: &Input, caller: &Wor
 
 /// Applies [`check_other_path`] if `logs` have an MCP message for the same destination. The rules of a cluster, or of a
 /// removed workload, are not known.
-pub(super) fn check_against_logs(event: &Event, input: &Input, logs: &[Log]) -> anyhow::Result<()> {
+pub(super) fn check_against_logs(event: &Event, input: &Input, logs: &[LogReader]) -> anyhow::Result<()> {
     if !may_hide_message(input) {
         return Ok(());
     }
 
     let server = server_key(event);
-    let is_message = |other: &Event| other.0["input"]["mcp_method"].is_string() && server_key(other) == server;
+    let is_message = |other: &Event| !other.network().mcp_method.is_empty() && server_key(other) == server;
     match event.newest_for_host(logs, is_message)? {
         Some(_) => check_other_path(input),
         None => Ok(()),
@@ -39,8 +49,9 @@ pub(super) fn check_against_logs(event: &Event, input: &Input, logs: &[Log]) -> 
 }
 
 /// Identifies the workload that recorded `event`, and the destination of the call.
-pub(super) fn server_key(event: &Event) -> [String; 4] {
-    ["tenant", "workload", "dest_host", "dest_port"].map(|field| event.0[field].to_string())
+pub(super) fn server_key(event: &Event) -> ServerKey {
+    let NetworkRecord { tenant, workload, dest_host, dest_port, .. } = event.network();
+    ServerKey { tenant: tenant.clone(), workload: workload.clone(), host: dest_host.clone(), port: *dest_port }
 }
 
 /// Limits `grant` to the tool or the MCP method of a request, if it has one.

@@ -9,6 +9,7 @@ mod mcp;
 mod notices;
 mod peer;
 mod proposal;
+mod remedy;
 mod suggest;
 mod summary;
 mod top;
@@ -20,13 +21,14 @@ use std::ops::ControlFlow;
 use std::thread;
 use std::time::Duration;
 
+use nova_audit::{Code, Field, Outcome, Verdict};
+use nova_daemon::audit::LogReader;
 use nova_local::home::Home;
 use nova_local::records;
 
 pub(crate) use self::allow::{AllowArgs, allow, allow_in_cluster};
 use self::cluster::{ClusterArgs, ClusterLog};
-use self::event::{Event, Outcome};
-use self::log::{Log, raw_field};
+use self::event::{Event, may_be_failure};
 pub(crate) use self::notices::DenialNotices;
 pub(crate) use self::peer::PeerFailures;
 pub(crate) use self::suggest::{SuggestArgs, suggest, suggest_in_cluster};
@@ -69,7 +71,7 @@ pub(crate) fn observe(home: &Home, mut args: ObserveArgs) -> anyhow::Result<()> 
     }
 
     let logs = log::open_flushed(home)?;
-    if let Some(time) = logs.iter().filter_map(Log::deleted_before).max() {
+    if let Some(time) = logs.iter().filter_map(LogReader::deleted_before).max() {
         let time = escape(time.split('.').next().unwrap_or_default()).replace('T', " ");
         output::note(&format!("nova: records from before {time} UTC have been deleted"));
     }
@@ -96,15 +98,15 @@ pub(crate) fn observe_cluster(args: &ObserveArgs) -> anyhow::Result<()> {
 
 /// Prints the history of `logs`, and with `--follow` their new records each time that `wait` returns.
 fn print_logs(
-    mut logs: Vec<Log>,
+    mut logs: Vec<LogReader>,
     args: &ObserveArgs,
-    mut wait: impl FnMut(&mut Vec<Log>) -> anyhow::Result<()>,
+    mut wait: impl FnMut(&mut Vec<LogReader>) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     let mut events = args.history(&logs)?;
     let mut text = if args.json { String::new() } else { columns("ID", "UTC", "WORKLOAD", "RESULT") + "CALL\n" };
     loop {
-        events.sort_by(|a, b| a.text("time").cmp(b.text("time")));
-        text.extend(events.drain(..).map(|event| args.format(event)));
+        events.sort_by(|a, b| a.time().cmp(b.time()));
+        text.extend(events.drain(..).map(|event| args.format(&event)));
 
         match io::stdout().write_all(text.as_bytes()) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
@@ -124,17 +126,17 @@ fn print_logs(
 }
 
 impl ObserveArgs {
-    fn format(&self, mut event: Event) -> String {
+    fn format(&self, event: &Event) -> String {
         if self.json {
-            return json_line(event);
+            json_line(event)
+        } else if self.cluster.is_all_namespaces() {
+            line_with_name(event, &format!("{}/{}", event.tenant(), event.workload()))
+        } else {
+            line(event)
         }
-        if self.cluster.is_all_namespaces() {
-            event.0["workload"] = format!("{}/{}", event.text("tenant"), event.text("workload")).into();
-        }
-        line(&event)
     }
 
-    fn history(&self, logs: &[Log]) -> anyhow::Result<Vec<Event>> {
+    fn history(&self, logs: &[LogReader]) -> anyhow::Result<Vec<Event>> {
         let mut events = Vec::new();
         for log in logs {
             let limit = events.len().saturating_add(self.tail);
@@ -146,17 +148,17 @@ impl ObserveArgs {
 
         drop_repeated_failures(&mut events);
         events.reverse();
-        events.sort_by(|a, b| a.text("time").cmp(b.text("time")));
+        events.sort_by(|a, b| a.time().cmp(b.time()));
         Ok(events.split_off(events.len().saturating_sub(self.tail)))
     }
 
     fn select(&self, line: &str) -> Option<Event> {
         if let Some(name) = self.name.as_deref()
-            && raw_field(line, "workload") != Some(name)
+            && Field::Workload.peek(line) != Some(name)
         {
             return None;
         }
-        if self.denied && !matches!(raw_field(line, "verdict"), Some("deny" | "error")) {
+        if self.denied && !may_be_failure(line) {
             return None;
         }
 
@@ -166,7 +168,7 @@ impl ObserveArgs {
         }
 
         // Among all workloads, a successful call between two of them is listed as the caller's.
-        let is_repeated = self.name.is_none() && event.0["call_id"].is_string() && event.outcome() == Outcome::Allowed;
+        let is_repeated = self.name.is_none() && event.call_id().is_some() && event.outcome() == Outcome::Allowed;
         if is_repeated { None } else { Some(event) }
     }
 }
@@ -175,21 +177,25 @@ impl ObserveArgs {
 fn drop_repeated_failures(events: &mut Vec<Event>) {
     let failures = events.iter().filter(|event| event.is_failure());
     let ids: HashSet<String> = failures.map(|event| event.full_id().to_owned()).collect();
-    events.retain(|event| event.0["call_id"].as_str().is_none_or(|id| !ids.contains(id)));
+    events.retain(|event| event.call_id().is_none_or(|id| !ids.contains(id)));
 }
 
 fn line(event: &Event) -> String {
-    let time = escape(event.text("time").get("2026-01-31T".len().."2026-01-31T12:00:00".len()).unwrap_or_default());
-    let verdict = match (event.outcome(), event.text("verdict")) {
+    line_with_name(event, event.workload())
+}
+
+fn line_with_name(event: &Event, name: &str) -> String {
+    let time = escape(event.time().get("2026-01-31T".len().."2026-01-31T12:00:00".len()).unwrap_or_default());
+    let verdict = match (event.outcome(), event.record().verdict()) {
         (Outcome::Denied, _) => "deny",
         (Outcome::Failed, _) => "error",
         (Outcome::Closed, _) => "closed",
         (Outcome::Unused, _) => "unused",
-        (_, "recorded") => "record",
-        (_, verdict) => verdict,
+        (_, Code::Known(Verdict::Recorded)) => "record",
+        (_, verdict) => verdict.as_str(),
     };
 
-    let start = columns(&event.id(), &time, &escape(event.text("workload")), &escape(verdict));
+    let start = columns(&event.id(), &time, &escape(name), &escape(verdict));
     format!("{start}{}\n", event.brief(output::line_limit().saturating_sub(start.len())))
 }
 
@@ -210,11 +216,12 @@ fn shorten(name: &str) -> String {
     output::truncate(name, width / 2) + &end
 }
 
-fn json_line(mut event: Event) -> String {
+fn json_line(event: &Event) -> String {
+    let mut record = event.to_json();
     if !event.full_id().is_empty() {
-        event.0["short_id"] = event.id().into();
+        record.insert("short_id".to_owned(), event.id().into());
     }
-    format!("{}\n", event.0)
+    format!("{}\n", serde_json::Value::Object(record))
 }
 
 #[cfg(test)]

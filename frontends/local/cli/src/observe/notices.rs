@@ -7,13 +7,15 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread;
 use std::time::Duration;
 
+use nova_audit::{Field, Phase, Reason, Verdict};
+use nova_daemon::audit::LogReader;
 use nova_local::admin::Instance;
 use nova_local::home::Home;
 use nova_local_api::Workload;
 use nova_proto::admin::supervisor::Request;
 
 use super::event::Event;
-use super::log::{self, Log, raw_field};
+use super::log;
 use crate::output;
 
 const PREFIX: &str = "nova: policy denied ";
@@ -25,7 +27,7 @@ const MAX_NOTICES: usize = 20;
 pub(crate) struct DenialNotices {
     home: Home,
     workload: Workload,
-    logs: Vec<Log>,
+    logs: Vec<LogReader>,
     /// The calls that have had their notice.
     reported: BTreeSet<String>,
 }
@@ -92,12 +94,15 @@ impl DenialNotices {
 }
 
 fn denied_call(line: &str, workload: &Workload) -> Option<Event> {
-    if raw_field(line, "pod_uid")? != workload.pod_uid || raw_field(line, "verdict")? == "allow" {
+    if Field::PodUid.peek(line)? != workload.pod_uid || Field::Verdict.peek_code(line) == Some(Verdict::Allow) {
         return None;
     }
 
     let event = Event::parse(line)?;
-    let is_call = event.text("direction") == "egress" && matches!(event.text("phase"), "opaque" | "request");
-    let is_denied = matches!(event.reason(), "no_grant" | "l7_mismatch" | "name_forbidden" | "address_forbidden");
+    let is_call = event.is_outbound() && matches!(event.network().phase.known(), Some(Phase::Opaque | Phase::Request));
+    let is_denied = matches!(
+        event.reason(),
+        Some(Reason::NoGrant | Reason::L7Mismatch | Reason::NameForbidden | Reason::AddressForbidden)
+    );
     (is_call && is_denied && !event.is_ignored_by(workload)).then_some(event)
 }

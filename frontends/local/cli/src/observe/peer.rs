@@ -2,16 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use nova_audit::Field;
+use nova_daemon::audit::LogReader;
 use nova_local::home::Home;
 use nova_local_api::Workload;
 
 use super::event::Event;
-use super::log::{self, Log, raw_field};
-use super::why;
+use super::log;
+use super::remedy::{Deployment, explanation};
 
 /// The audit logs, filtered by the client's identity.
 pub(crate) struct PeerFailures {
-    logs: Vec<Log>,
+    logs: Vec<LogReader>,
     peer: String,
 }
 
@@ -25,11 +27,11 @@ impl PeerFailures {
         let mut causes = BTreeMap::new();
         for log in &mut self.logs {
             log.poll(|line| {
-                if raw_field(line, "peer") == Some(&self.peer)
+                if Field::Peer.peek(line) == Some(&self.peer)
                     && let Some(event) = Event::parse(line)
                     && event.is_failure()
                 {
-                    causes.insert(why::explanation(&event, Some(callee)), event.id());
+                    causes.insert(explanation(&event, Deployment::Local(Some(callee))), event.id());
                 }
             })?;
         }

@@ -3,8 +3,9 @@
 use std::net::IpAddr;
 
 use anyhow::{Context, bail, ensure};
-use nova_engine::explain::recorded_address;
-use nova_engine::input::{Direction, Input};
+use nova_audit::{DetailCode, Direction, Reason};
+use nova_daemon::audit::LogReader;
+use nova_engine::input::Input;
 use nova_engine::path::Ambiguity;
 use nova_engine::path::pattern::PathPattern;
 use nova_local::rules::plan::with_ports;
@@ -15,7 +16,6 @@ use nova_local_client::network::{self, KnownProxies};
 use nova_proto::container::HOST_ALIAS;
 
 use super::event::Event;
-use super::log::Log;
 use super::mcp;
 use crate::output::escape;
 
@@ -94,11 +94,11 @@ impl Proposal {
         }
 
         self.prefer_inspection(event);
-        if self.grant.path.is_none() && event.reason() == "no_grant" {
+        if self.grant.path.is_none() && event.reason() == Some(Reason::NoGrant) {
             self.prefer_preset(owner)?;
         }
 
-        let is_new_name = matches!(self.grant.to, Destination::Host(_)) && event.reason() == "no_grant";
+        let is_new_name = matches!(self.grant.to, Destination::Host(_)) && event.reason() == Some(Reason::NoGrant);
         if proxies.is_in_use && is_new_name && self.preset.is_none() && !self.grant.to.is_host_alias() {
             self.warnings.push(HIDDEN_ADDRESS_WARNING.to_owned());
         }
@@ -116,7 +116,7 @@ impl Proposal {
             return;
         }
 
-        let mut parts = rules::external_grant(owner, event.text("rule")).into_iter().flat_map(with_ports);
+        let mut parts = rules::external_grant(owner, &event.network().rule).into_iter().flat_map(with_ports);
         if let Some(matched) = parts.find(|grant| grant.to == self.grant.to && grant.covers(&self.grant)) {
             self.grant = Grant { addresses: self.grant.addresses.clone(), ..matched };
         }
@@ -166,7 +166,7 @@ impl Proposal {
     fn prefer_inspection(&mut self, event: &Event) {
         let grant = &mut self.grant;
         let is_https = matches!(grant.to, Destination::Host(_)) && grant.port == Some(HTTPS_PORT);
-        if is_https && grant.scheme == Scheme::Tcp && event.reason() == "no_grant" {
+        if is_https && grant.scheme == Scheme::Tcp && event.reason() == Some(Reason::NoGrant) {
             grant.scheme = Scheme::Https;
             grant.options.insert(GrantOption::Inspect);
         }
@@ -195,7 +195,7 @@ fn explain_networks(caller: &Workload, callee: &Workload, port: Option<u16>) -> 
 pub(super) fn propose(
     event: &Event,
     input: &Input,
-    logs: &[Log],
+    logs: &[LogReader],
     only: Option<&Restriction<'_>>,
 ) -> anyhow::Result<Proposal> {
     ensure!(input.direction() == Direction::Egress, "a grant belongs to the caller; see the caller's own denial");
@@ -215,23 +215,29 @@ pub(super) fn propose(
     }
 
     if let Some(other) = event.newest_for_host(logs, is_off_limits)? {
-        let address = escape(other.text("dest_addr"));
+        let address = escape(&other.network().dest_addr);
         bail!("{} has led to {address}, a local or reserved address that is never granted", grant.to);
     }
 
-    match (event.reason(), event.text("detail"), recorded_address(&event.0)) {
+    match (event.reason(), event.detail(), event.network().dest_ip()) {
         _ if lacks_grant(event) => {}
-        ("credential_not_granted", "placeholder_rule", _) => {}
-        ("name_forbidden", "name_labels" | "name_length" | "loopback_name", _) => {}
-        ("name_forbidden", "proxy_any_host", _) => warnings.push(HIDDEN_ADDRESS_WARNING.to_owned()),
-        ("address_forbidden", "fake_ip", _) => {
+        (Some(Reason::CredentialNotGranted), Some(DetailCode::PlaceholderRule), _) => {}
+        (
+            Some(Reason::NameForbidden),
+            Some(DetailCode::NameLabels | DetailCode::NameLength | DetailCode::LoopbackName),
+            _,
+        ) => {}
+        (Some(Reason::NameForbidden), Some(DetailCode::ProxyAnyHost), _) => {
+            warnings.push(HIDDEN_ADDRESS_WARNING.to_owned())
+        }
+        (Some(Reason::AddressForbidden), Some(DetailCode::FakeIp), _) => {
             warnings.push(HIDDEN_ADDRESS_WARNING.to_owned());
             grant.addresses.insert(FAKE_IP_RANGE.parse()?);
         }
-        ("sni_mismatch", "no_name", _) => {
+        (Some(Reason::SniMismatch), Some(DetailCode::NoName), _) => {
             grant.options.insert(GrantOption::SniOptional);
         }
-        ("address_forbidden", "private", Some(address)) => {
+        (Some(Reason::AddressForbidden), Some(DetailCode::Private), Some(address)) => {
             warnings.extend(check_address(address)?);
             grant.addresses.insert(address.into());
         }
@@ -254,11 +260,13 @@ pub(super) fn propose(
 
 /// Returns whether the call led to an address that is never granted.
 fn is_off_limits(event: &Event) -> bool {
-    match (event.reason(), event.text("detail")) {
-        ("address_forbidden", "fake_ip") => false,
-        ("address_forbidden", "private") => recorded_address(&event.0).is_none_or(|it| check_address(it).is_err()),
+    match (event.reason(), event.detail()) {
+        (Some(Reason::AddressForbidden), Some(DetailCode::FakeIp)) => false,
+        (Some(Reason::AddressForbidden), Some(DetailCode::Private)) => {
+            event.network().dest_ip().is_none_or(|it| check_address(it).is_err())
+        }
         // Only the published ports of this name are off limits.
-        ("address_forbidden", _) => event.text("dest_host") != HOST_ALIAS,
+        (Some(Reason::AddressForbidden), _) => event.network().dest_host != HOST_ALIAS,
         _ => false,
     }
 }
@@ -269,12 +277,19 @@ pub(super) fn lacks_grant(event: &Event) -> bool {
         return true;
     }
 
-    let is_ambiguous_path = matches!(event.reason(), "escaped_slash" | "escaped_percent" | "empty_segment");
+    let is_ambiguous_path =
+        matches!(event.reason(), Some(Reason::EscapedSlash | Reason::EscapedPercent | Reason::EmptySegment));
     // After `callee_denied`, the grant may have been removed during the call. If it still exists, there is nothing to add.
     is_ambiguous_path
         || matches!(
             event.reason(),
-            "no_grant" | "l7_mismatch" | "mcp_mismatch" | "needs_opaque_grant" | "callee_denied"
+            Some(
+                Reason::NoGrant
+                    | Reason::L7Mismatch
+                    | Reason::McpMismatch
+                    | Reason::NeedsOpaqueGrant
+                    | Reason::CalleeDenied
+            )
         )
 }
 
@@ -292,9 +307,9 @@ fn scheme(event: &Event, input: &Input, to: &Destination) -> Scheme {
     match (input.method(), input.dest_port()) {
         _ if input.icmp().is_some() => Scheme::Icmp,
         _ if input.is_udp() => Scheme::Udp,
-        (Some(_), port) if is_host && (event.0["intercepted"] == true || port == Some(443)) => Scheme::Https,
+        (Some(_), port) if is_host && (event.network().intercepted || port == Some(443)) => Scheme::Https,
         (Some(_), _) => Scheme::Http,
-        (None, Some(80)) if is_host && event.reason() == "no_grant" => Scheme::Http,
+        (None, Some(80)) if is_host && event.reason() == Some(Reason::NoGrant) => Scheme::Http,
         (None, _) => Scheme::Tcp,
     }
 }

@@ -4,13 +4,14 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use nova_engine::input::Input;
+use nova_audit::{Detail, DetailCode, Field, Phase, Reason};
+use nova_daemon::audit::LogReader;
 use nova_local::admin::Instance;
 use nova_local::home::Home;
 use nova_local_api::Workload;
 
-use super::event::{CREDENTIALS_REMOVED, Event};
-use super::log::{self, Log, raw_field};
+use super::event::{Event, may_be_failure};
+use super::log;
 use super::proposal::propose;
 use crate::output;
 
@@ -39,22 +40,22 @@ pub(crate) fn build_summary(home: &Home, workload: &Workload) -> anyhow::Result<
     summarize_with(&log::open_all(home)?, workload, ", or build again with a grant or a preset")
 }
 
-pub(super) fn summarize(logs: &[Log], workload: &Workload) -> anyhow::Result<String> {
+pub(super) fn summarize(logs: &[LogReader], workload: &Workload) -> anyhow::Result<String> {
     summarize_with(logs, workload, ", or grant it with `nova allow ID`")
 }
 
-fn summarize_with(logs: &[Log], workload: &Workload, remedy: &str) -> anyhow::Result<String> {
+fn summarize_with(logs: &[LogReader], workload: &Workload, remedy: &str) -> anyhow::Result<String> {
     let (mut events, is_complete) = failures(logs, workload)?;
-    events.sort_by(|a, b| b.text("time").cmp(a.text("time")));
+    events.sort_by(|a, b| b.time().cmp(a.time()));
     let total: u64 = events.iter().map(Event::count).sum();
 
     // Each group is represented by its newest event.
     let mut groups: Vec<(String, Event)> = Vec::new();
     let mut is_cut = false;
     for event in events {
-        let key = format!("{} {}", event.reason(), event.call());
+        let key = format!("{} {}", event.reason_label(), event.call());
         if let Some((_, newest)) = groups.iter_mut().find(|(other, _)| *other == key) {
-            newest.0["count"] = (newest.count() + event.count()).into();
+            newest.add_repetition(&event);
         } else if groups.len() < MAX_GROUPS {
             groups.push((key, event));
         } else {
@@ -92,21 +93,21 @@ fn is_grantable(event: &Event) -> bool {
         return false;
     }
 
-    let Ok(Some(input)) = Input::from_audit_record(&event.0) else { return false };
+    let Ok(Some(input)) = event.input() else { return false };
     propose(event, &input, &[], None).is_ok()
 }
 
 /// An inbound failure is left to the caller's summary, unless the workload's limits caused it.
 fn is_listed(event: &Event) -> bool {
-    if event.text("direction") == "ingress" {
-        return matches!(event.reason(), "limit_connections" | "limit_process");
+    if event.is_inbound() {
+        return matches!(event.reason(), Some(Reason::LimitConnections | Reason::LimitProcess));
     }
 
     event.is_failure() || event.lacked_credential()
 }
 
 /// Returns the workload's latest failed calls, and whether these are all of them.
-fn failures(logs: &[Log], workload: &Workload) -> anyhow::Result<(Vec<Event>, bool)> {
+fn failures(logs: &[LogReader], workload: &Workload) -> anyhow::Result<(Vec<Event>, bool)> {
     // Records from different threads are not strictly in order.
     let start = UNIX_EPOCH + Duration::from_millis(workload.created_at).saturating_sub(Duration::from_secs(2));
     let start = humantime::format_rfc3339_micros(start).to_string();
@@ -121,9 +122,9 @@ fn failures(logs: &[Log], workload: &Workload) -> anyhow::Result<(Vec<Event>, bo
             lines += 1;
             trusted.extend(TrustedCall::parse(line, workload));
             if line.contains(&workload.pod_uid)
-                && (matches!(raw_field(line, "verdict"), Some("deny" | "error")) || line.contains(CREDENTIALS_REMOVED))
+                && (may_be_failure(line) || line.contains(DetailCode::AppCredentialsRemoved.as_str()))
                 && let Some(event) = Event::parse(line)
-                && event.text("pod_uid") == workload.pod_uid
+                && event.pod_uid() == workload.pod_uid
                 && is_listed(&event)
                 && !event.is_ignored_by(workload)
             {
@@ -135,7 +136,7 @@ fn failures(logs: &[Log], workload: &Workload) -> anyhow::Result<(Vec<Event>, bo
                 return ControlFlow::Break(());
             }
 
-            let is_older = raw_field(line, "time").is_some_and(|time| *time < *start);
+            let is_older = Field::Time.peek(line).is_some_and(|time| *time < *start);
             if is_older { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
     }
@@ -153,24 +154,26 @@ struct TrustedCall {
 
 impl TrustedCall {
     fn parse(line: &str, workload: &Workload) -> Option<Self> {
-        if !line.contains(&workload.pod_uid) || raw_field(line, "phase")? != "request" {
+        if !line.contains(&workload.pod_uid) || Field::Phase.peek_code(line) != Some(Phase::Request) {
             return None;
         }
 
-        let time = humantime::parse_rfc3339(raw_field(line, "time")?).ok()?;
-        Some(Self { host: raw_field(line, "dest_host")?.to_owned(), time })
+        let time = humantime::parse_rfc3339(Field::Time.peek(line)?).ok()?;
+        Some(Self { host: Field::DestHost.peek(line)?.to_owned(), time })
     }
 }
 
 /// HTTP/2 clients such as Go's open several connections at once, and close all but one. That looks the same as a client
 /// that rejects the CA without an alert.
 fn is_spare_connection(event: &Event, trusted: &BTreeSet<TrustedCall>) -> bool {
-    if event.reason() != "client_rejected_ca" || !event.text("detail").starts_with("closed ") {
+    let is_silent =
+        matches!(event.network().detail.known(), Some(Detail::Sentence(rejection)) if rejection.is_silent());
+    if event.reason() != Some(Reason::ClientRejectedCa) || !is_silent {
         return false;
     }
 
-    let Ok(time) = humantime::parse_rfc3339(event.text("time")) else { return false };
-    let host = event.text("dest_host");
+    let Ok(time) = humantime::parse_rfc3339(event.time()) else { return false };
+    let host = &event.network().dest_host;
     let earliest = TrustedCall { host: host.to_owned(), time: time - SPARE_WINDOW };
     let latest = TrustedCall { host: host.to_owned(), time: time + SPARE_WINDOW };
     trusted.range(earliest..=latest).next().is_some()

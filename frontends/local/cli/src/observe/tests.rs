@@ -1,6 +1,6 @@
 //! Runs on hand-written audit records. `frontends/local/cli/tests/grants.rs` uses a real node.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::path::Path;
 
 use nova_engine::input::Input;
@@ -9,6 +9,7 @@ use nova_local_api::Workload;
 use serde_json::{Value, json};
 
 use super::proposal::propose;
+use super::remedy::{Deployment, explanation};
 use super::*;
 
 /// Returns the record of a denied connection, or of a denied HTTPS request if `request` is `METHOD PATH`.
@@ -39,6 +40,10 @@ pub(super) fn with(mut record: Value, fields: &Value) -> Value {
     record
 }
 
+pub(super) fn to_event(record: &Value) -> Event {
+    Event::from_line(&record.to_string()).unwrap()
+}
+
 fn lines(records: impl IntoIterator<Item = Value>) -> String {
     records.into_iter().map(|record| format!("{record}\n")).collect()
 }
@@ -47,16 +52,16 @@ fn append(path: &Path, text: &str) {
     File::options().create(true).append(true).open(path).unwrap().write_all(text.as_bytes()).unwrap();
 }
 
-fn logs_of(records: impl IntoIterator<Item = Value>) -> Vec<Log> {
+fn logs_of(records: impl IntoIterator<Item = Value>) -> Vec<LogReader> {
     let file = tempfile::NamedTempFile::new().unwrap();
     append(file.path(), &lines(records));
-    vec![Log::open(file.path().to_owned()).unwrap()]
+    vec![LogReader::open(file.path().to_owned()).unwrap()]
 }
 
 /// Returns the flag for the last of `records`, and any warnings.
 fn proposed(records: &[Value]) -> anyhow::Result<String> {
-    let event = Event(records.last().unwrap().clone());
-    let input = Input::from_audit_record(&event.0).unwrap().unwrap();
+    let event = to_event(records.last().unwrap());
+    let input = event.input().unwrap().unwrap();
     let proposal = propose(&event, &input, &logs_of(records.to_vec()), None)?;
     Ok(format!("{}{}", rules::flag(&proposal.grant), " (warning)".repeat(proposal.warnings.len())))
 }
@@ -92,14 +97,14 @@ fn guest_strings_never_become_wildcards() {
 #[test]
 fn recognizes_mcp_server_from_log() {
     let mut message = denial(1, "a.test", "POST /mcp");
-    message["input"]["mcp_method"] = "initialize".into();
+    message["mcp_method"] = "initialize".into();
     let logs = logs_of([message]);
 
     for (host, request, is_proposed) in
         [("a.test", "POST /b", false), ("a.test", "GET /b", true), ("b.test", "POST /b", true)]
     {
-        let event = Event(denial(2, host, request));
-        let input = Input::from_audit_record(&event.0).unwrap().unwrap();
+        let event = to_event(&denial(2, host, request));
+        let input = event.input().unwrap().unwrap();
         assert_eq!(mcp::check_against_logs(&event, &input, &logs).is_ok(), is_proposed, "{host} {request}");
     }
 }
@@ -108,7 +113,7 @@ fn recognizes_mcp_server_from_log() {
 fn method_override_is_shown_and_never_proposed() {
     let mut record = denial(1, "a.test", "GET /a");
     record["input"]["method_override"] = "DELETE".into();
-    assert!(line(&Event(record.clone())).ends_with("GET as DELETE a.test/a\n"));
+    assert!(line(&to_event(&record)).ends_with("GET as DELETE a.test/a\n"));
     assert!(proposed(&[with_hash(record)]).unwrap_err().to_string().contains("--only 'GET,DELETE /PATH'"));
 }
 
@@ -118,12 +123,12 @@ fn shows_app_port_of_inbound_connection() {
     for (port_name, expected) in
         [("sql", "from web to :65535"), ("forward-3f9a1c22-80", "from web to :80"), ("published-0", "from web")]
     {
-        assert_eq!(Event(with(denial(1, port_name, ""), &inbound)).call(), expected);
+        assert_eq!(to_event(&with(denial(1, port_name, ""), &inbound)).call(), expected);
     }
 
     // A guest chooses the host of an outbound call.
     for host in ["forward-a-80", "published-0"] {
-        assert_eq!(Event(denial(1, host, "")).port(), Some(443));
+        assert_eq!(to_event(&denial(1, host, "")).port(), Some(443));
     }
 }
 
@@ -154,7 +159,7 @@ fn summary_omits_spare_connection() {
     let cases = [
         ("a.test", "closed without a request", false),
         ("a.test", "unknown_ca", true),
-        ("b.test", "closed early", true),
+        ("b.test", "closed after our certificate", true),
     ];
 
     for (host, detail, is_listed) in cases {
@@ -162,6 +167,16 @@ fn summary_omits_spare_connection() {
         let logs = logs_of([success.clone(), with(denial(2, host, ""), &fields)]);
         assert_eq!(summary::summarize(&logs, &workload).unwrap().contains(host), is_listed, "{host} {detail}");
     }
+}
+
+#[test]
+fn shows_record_of_newer_release() {
+    let record = with(denial(1, "a.test", ""), &json!({"reason": "new", "detail": "newer", "extra": {"a": 1}}));
+    let event = Event::parse(&record.to_string()).unwrap();
+
+    assert!(line(&event).ends_with("tcp a.test:443 (new)\n"));
+    assert!(explanation(&event, Deployment::Cluster).contains("reported new"));
+    assert_eq!(json_line(&event), lines([with(record, &json!({"short_id": event.id()}))]));
 }
 
 #[test]
@@ -174,7 +189,7 @@ fn explains_removed_credential() {
 
         let text = summary::summarize(&logs_of([record.clone()]), &workload).unwrap();
         assert_eq!(text.contains("--secret"), is_listed, "{text}");
-        assert!(why::explanation(&Event(record), None).contains("--secret NAME@a.test"));
+        assert!(explanation(&to_event(&record), Deployment::Local(None)).contains("--secret NAME@a.test"));
     }
 }
 
@@ -237,7 +252,8 @@ fn lines_are_escaped_and_keep_the_domain() {
     let host = format!("github.com.{}.evil.test", "a".repeat(60));
     let exec = json!({"id": "1-1", "kind": "syscall", "workload": "w".repeat(40), "verdict": "deny",
         "reason": "program_not_listed", "program": "/\u{1b}[2J\n\u{202e}"});
-    let rendered = [denial(1, &host, &format!("GET /{}", "p".repeat(200))), exec].map(|record| line(&Event(record)));
+    let rendered =
+        [denial(1, &host, &format!("GET /{}", "p".repeat(200))), exec].map(|record| line(&to_event(&record)));
     for line in rendered.iter().map(|line| line.strip_suffix('\n').unwrap()) {
         assert!(line.len() <= output::MIN_WIDTH && line.bytes().all(|byte| (b' '..=b'~').contains(&byte)), "{line:?}");
     }
@@ -258,8 +274,8 @@ fn finds_ids_in_rotated_and_compressed_logs() {
     let mut gzip = flate2::write::GzEncoder::new(file, flate2::Compression::fast());
     gzip.write_all(lines([record(1)]).as_bytes()).and_then(|()| gzip.finish()).unwrap();
 
-    let logs = [Log::open(dir.path().join("audit.jsonl")).unwrap()];
-    for event in [1, 0x10, 0x20].map(record).map(Event) {
+    let logs = [LogReader::open(dir.path().join("audit.jsonl")).unwrap()];
+    for event in [1, 0x10, 0x20].map(|number| to_event(&record(number))) {
         for id in [event.full_id(), &event.id(), &event.id()[..5]] {
             assert_eq!(Event::find(&logs, id).unwrap().full_id(), event.full_id());
         }
@@ -280,48 +296,6 @@ fn finds_ids_in_rotated_and_compressed_logs() {
 }
 
 #[test]
-fn detects_deleted_history() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("log");
-    let rotated = dir.path().join("log.1");
-    append(&rotated, &lines([denial(1, "a.test", "")]));
-    append(&path, &lines([json!({"kind": "rotated", "time": "2026-02-01T00:00:00Z"})]));
-    let log = Log::open(path).unwrap();
-    assert_eq!(log.deleted_before(), None);
-
-    fs::remove_file(rotated).unwrap();
-    assert_eq!(log.deleted_before().unwrap(), "2026-02-01T00:00:00Z");
-}
-
-#[test]
-fn follows_rotation_without_losing_lines() {
-    let dir = tempfile::tempdir().unwrap();
-    let path = dir.path().join("log");
-    let rotated = dir.path().join("log.1");
-    append(&path, "history\n");
-    let mut log = Log::open(path.clone()).unwrap();
-    let mut seen = Vec::new();
-    append(&path, "a\nb");
-    log.poll(|line| seen.push(line.to_owned())).unwrap();
-    fs::rename(&path, &rotated).unwrap();
-    append(&path, "");
-    log.poll(|line| seen.push(line.to_owned())).unwrap();
-    append(&rotated, "c\n");
-    append(&path, "d\n");
-    log.poll(|line| seen.push(line.to_owned())).unwrap();
-    assert_eq!(seen, ["a", "bc", "d"]);
-
-    fs::remove_file(&rotated).unwrap();
-    for line in ["1", "2", "3"] {
-        fs::rename(&path, dir.path().join(format!("log-20260101T000000_00000{line}"))).unwrap();
-        append(&path, &format!("{line}\n"));
-    }
-
-    log.poll(|line| seen.push(line.to_owned())).unwrap();
-    assert_eq!(seen[3..], ["1", "2", "3"]);
-}
-
-#[test]
 fn summary_is_bounded_and_ends_with_latest_denial() {
     let distinct = (0..20).map(|number| denial(number, &format!("h{number}.test"), ""));
     let repeated = (20..23).map(|number| denial(number, "last.test", ""));
@@ -336,7 +310,7 @@ fn summary_is_bounded_and_ends_with_latest_denial() {
 
 /// Returns the namespace and rule of each Policy that is proposed for a denial in the namespace `shop`.
 fn policies(host: &str, request: &str, fields: &Value) -> anyhow::Result<Vec<(String, Value)>> {
-    let event = Event(with(with(denial(1, host, request), &json!({"tenant": "shop"})), fields));
+    let event = to_event(&with(with(denial(1, host, request), &json!({"tenant": "shop"})), fields));
     let yaml = manifest::propose(&event, &[], None)?.yaml;
     let summary =
         |policy: Value| (policy["metadata"]["namespace"].as_str().unwrap().into(), policy["spec"]["rules"][0].clone());
@@ -372,7 +346,7 @@ fn forged_name_is_no_wildcard() {
 #[test]
 fn ignores_events_about_other_namespaces() {
     let event = |namespace: &str| {
-        let annotations = json!({nova_daemon::audit::RECORD_ANNOTATION: json!({"tenant": "bank"}).to_string()});
+        let annotations = json!({nova_audit::RECORD_ANNOTATION: json!({"tenant": "bank"}).to_string()});
         json!({"metadata": {"namespace": namespace, "annotations": annotations}, "reportingInstance": "n1"})
     };
     assert!(cluster::record_of(&event("bank")).is_some());
@@ -381,8 +355,13 @@ fn ignores_events_about_other_namespaces() {
 
 #[test]
 fn rejects_decision_of_another_node() {
-    let decision = |tenant, workload| Event(json!({"decision_id": "a-1", "tenant": tenant, "workload": workload}));
-    let record = |node: &str, event: &Event| cluster::NodeRecord { node: node.to_owned(), line: event.0.to_string() };
+    let decision = |tenant, workload| {
+        to_event(&json!({"direction": "egress", "decision_id": "a-1", "tenant": tenant, "workload": workload}))
+    };
+    let record = |node: &str, event: &Event| cluster::NodeRecord {
+        node: node.to_owned(),
+        line: json!(event.to_json()).to_string(),
+    };
     let genuine = decision("shop", "web");
     let forged = decision("shop", "api");
 

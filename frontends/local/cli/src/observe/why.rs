@@ -1,6 +1,8 @@
 //! `nova why`.
 
-use nova_engine::explain::{Forecast, ForecastVerdict, describe_addresses, forecast};
+use nova_audit::{Code, Detail, Field, Outcome, Reason, SyscallReason, Verdict};
+use nova_daemon::audit::LogReader;
+use nova_engine::explain::{Forecast, ForecastVerdict, forecast};
 use nova_engine::input::Input;
 use nova_local::home::Home;
 use nova_local::{names, records, rules};
@@ -9,18 +11,13 @@ use nova_local_client::network::KnownProxies;
 use serde_json::json;
 
 use super::cluster::ClusterArgs;
-use super::event::{Event, Outcome};
-use super::log::{self, Log};
+use super::event::Event;
+use super::log;
 use super::proposal::{Proposal, Restriction, lacks_grant, propose};
+use super::remedy::{Deployment, explanation};
 use super::{manifest, mcp};
 use crate::node;
 use crate::output::{self, escape};
-
-/// Explanations by reason, or by reason and either detail or direction: `CODE SENTENCES`, where `{field}` is a field
-/// of the record, and `{port}` names the port of an inbound call.
-const EXPLANATIONS: &str = include_str!("reasons.txt");
-/// Replacements for the explanations whose remedy differs in a cluster.
-const CLUSTER_EXPLANATIONS: &str = include_str!("reasons-cluster.txt");
 
 #[derive(clap::Args)]
 pub(crate) struct WhyArgs {
@@ -51,8 +48,7 @@ pub(super) struct Advice {
 
 /// Why a workload cannot take a call.
 struct CalleeFailure {
-    /// A reason code of the audit log.
-    reason: String,
+    reason: Code<Reason>,
     /// The explanation for the user.
     cause: String,
 }
@@ -65,9 +61,9 @@ pub(crate) fn why(home: &Home, args: &WhyArgs) -> anyhow::Result<()> {
 }
 
 /// Returns the output of `nova why`.
-pub(super) fn explain(home: &Home, logs: &[Log], event: &Event, is_json: bool) -> anyhow::Result<String> {
+pub(super) fn explain(home: &Home, logs: &[LogReader], event: &Event, is_json: bool) -> anyhow::Result<String> {
     let workload = owner(home, event)?;
-    let cause = explanation(event, workload.as_ref());
+    let cause = explanation(event, Deployment::Local(workload.as_ref()));
     let outlook = outlook(home, logs, event)?;
     report(is_json, logs, event, &cause, outlook)
 }
@@ -75,12 +71,12 @@ pub(super) fn explain(home: &Home, logs: &[Log], event: &Event, is_json: bool) -
 /// Explains a decision in a cluster. Only nodes have the bundles, so it makes no forecast.
 pub(crate) fn why_in_cluster(args: &WhyArgs) -> anyhow::Result<()> {
     let (_copy, logs, event) = args.cluster.find(&args.id)?;
-    let is_denied = event.outcome() == Outcome::Denied || event.text("verdict") == "would_deny";
+    let is_denied = event.outcome() == Outcome::Denied || event.verdict() == Some(Verdict::WouldDeny);
     let outlook = match manifest::propose(&event, &logs, None) {
         Ok(_) => Outlook {
             forecast: None,
             text: "If `kubectl get policies` shows no held or invalid Policy for it, this prints one:".to_owned(),
-            flag: Some(format!("nova allow {} {}", args.cluster.options(event.text("tenant")), event.id())),
+            flag: Some(format!("nova allow {} {}", args.cluster.options(event.tenant()), event.id())),
         },
         Err(error) if is_denied => {
             Outlook { text: escape(&format!("No Policy is proposed: {error:#}.")), ..Outlook::default() }
@@ -88,29 +84,31 @@ pub(crate) fn why_in_cluster(args: &WhyArgs) -> anyhow::Result<()> {
         Err(_) => Outlook::default(),
     };
 
-    let cause = explain_with(&[CLUSTER_EXPLANATIONS, EXPLANATIONS], &event, None);
+    let cause = explanation(&event, Deployment::Cluster);
     let text = report(args.json, &logs, &event, &cause, outlook)?;
     output::print(&text)
 }
 
-fn report(is_json: bool, logs: &[Log], event: &Event, cause: &str, outlook: Outlook) -> anyhow::Result<String> {
+fn report(is_json: bool, logs: &[LogReader], event: &Event, cause: &str, outlook: Outlook) -> anyhow::Result<String> {
     let callee = callee_record(logs, event)?;
     if is_json {
         let now = outlook.forecast.map(|now| json!({"verdict": now.verdict, "reason": now.reason, "rule": now.rule}));
         let report = json!({
             "short_id": event.id(), "call": event.call(), "cause": cause, "now": now, "advice": outlook.text,
-            "flag": outlook.flag, "record": event.0, "callee_record": callee.map(|callee| callee.0),
+            "flag": outlook.flag, "record": event.to_json(), "callee_record": callee.as_ref().map(Event::to_json),
         });
         return Ok(serde_json::to_string_pretty(&report)? + "\n");
     }
 
-    let time = escape(event.text("time").split('.').next().unwrap_or_default()).replace('T', " ");
-    let heading = format!("{:?}: {}: {}", event.outcome(), escape(event.text("workload")), event.call());
+    let time = escape(event.time().split('.').next().unwrap_or_default()).replace('T', " ");
+    let heading = format!("{:?}: {}: {}", event.outcome(), escape(event.workload()), event.call());
 
     // A few details are sentences of advice for rule authors.
-    let detail = event.text("detail");
-    let detail = if detail.contains(' ') { "" } else { detail };
-    let code = [event.reason(), detail].map(escape).join(" ");
+    let detail = match &event.network().detail {
+        Code::Known(Detail::Sentence(_)) => "",
+        code => code.as_str(),
+    };
+    let code = [event.reason_label(), detail].map(escape).join(" ");
 
     let route = describe_route(event, callee.as_ref());
     let text = format!("{heading}\n  at {time} UTC ({})\n{cause}\n{route}{}", code.trim_end(), outlook.text);
@@ -119,23 +117,24 @@ fn report(is_json: bool, logs: &[Log], event: &Event, cause: &str, outlook: Outl
 }
 
 /// Returns the callee's record of an outbound call, if it is in these logs.
-pub(super) fn callee_record(logs: &[Log], event: &Event) -> anyhow::Result<Option<Event>> {
-    if event.0["dest_addr"].is_null() { Ok(None) } else { Event::by_call_id(logs, event.full_id()) }
+pub(super) fn callee_record(logs: &[LogReader], event: &Event) -> anyhow::Result<Option<Event>> {
+    if event.network().dest_addr.is_empty() { Ok(None) } else { Event::by_call_id(logs, event.full_id()) }
 }
 
 /// Describes the replicas that were tried and the other end of a call between workloads, as complete lines.
 pub(super) fn describe_route(event: &Event, callee: Option<&Event>) -> String {
-    let has_choice = callee.is_some() || event.0["dest_skipped"].is_array() || event.reason().starts_with("callee_");
-    let addresses = if has_choice { describe_addresses(&event.0) } else { Vec::new() };
+    let record = event.network();
+    let has_choice = callee.is_some() || !record.dest_skipped.is_empty() || record.is_refused_by_callee();
+    let addresses = if has_choice { record.describe_addresses() } else { Vec::new() };
     let mut lines: Vec<String> = addresses.iter().map(|line| escape(line)).collect();
-    if let Some(id) = callee.unwrap_or(event).0["call_id"].as_str() {
+    if let Some(id) = callee.unwrap_or(event).call_id() {
         lines.push(format!("The caller's and the callee's records share the ID {}.", escape(id)));
     }
-    if let Some(id) = event.0["trace_id"].as_str() {
-        lines.push(format!("The trace ID is {}.", escape(id)));
+    if !record.trace_id.is_empty() {
+        lines.push(format!("The trace ID is {}.", escape(&record.trace_id)));
     }
     if let Some(callee) = callee {
-        lines.push(format!("The callee's record is {}: {}", callee.id(), explanation(callee, None)));
+        lines.push(format!("The callee's record is {}: {}", callee.id(), explanation(callee, Deployment::Local(None))));
     }
 
     lines.iter().flat_map(|line| [line, "\n"]).collect()
@@ -143,7 +142,7 @@ pub(super) fn describe_route(event: &Event, callee: Option<&Event>) -> String {
 
 /// Returns the workload that made the call. A later one with the same name is a different workload.
 pub(super) fn owner(home: &Home, event: &Event) -> anyhow::Result<Option<Workload>> {
-    Ok(records::list(home)?.into_iter().find(|workload| workload.pod_uid == event.text("pod_uid")))
+    Ok(records::list(home)?.into_iter().find(|workload| workload.pod_uid == event.pod_uid()))
 }
 
 /// Says where the grant for a removed workload belongs. A service that has its name now is not granted anything,
@@ -154,7 +153,7 @@ pub(super) fn advise_without_owner(
     input: &Input,
     proposal: Option<Proposal>,
 ) -> anyhow::Result<Advice> {
-    let name = escape(event.text("workload"));
+    let name = escape(event.workload());
     let is_preset = proposal.as_ref().is_some_and(|proposal| proposal.preset.is_some());
     let setting = if is_preset { "x-nova.presets" } else { "x-nova.allow" };
 
@@ -184,7 +183,7 @@ pub(super) fn local_proposal(
     home: &Home,
     event: &Event,
     input: &Input,
-    logs: &[Log],
+    logs: &[LogReader],
     only: Option<&Restriction<'_>>,
 ) -> anyhow::Result<Proposal> {
     let mut proposal = propose(event, input, logs, only)?;
@@ -209,12 +208,12 @@ pub(super) fn local_proposal(
 pub(super) fn current_forecast(home: &Home, attempt: &Event, input: &Input) -> anyhow::Result<Forecast> {
     let name = input.workload().rsplit('/').next().unwrap_or_default();
     let policy = rules::preview(name, &records::list(home)?)?;
-    Ok(forecast(&policy, input, &attempt.0))
+    Ok(forecast(&policy, input, attempt.network()))
 }
 
 pub(super) fn profile_advice(event: &Event) -> &'static str {
-    match event.reason() {
-        "call_not_listed" | "program_not_listed" | "no_profile" => {
+    match event.syscall().and_then(|syscall| syscall.reason.known()) {
+        Some(SyscallReason::CallNotListed | SyscallReason::ProgramNotListed | SyscallReason::NoProfile) => {
             "To permit it, run the image with `nova run --record`, make it do this again, and then run `nova profile \
              approve`."
         }
@@ -222,7 +221,7 @@ pub(super) fn profile_advice(event: &Event) -> &'static str {
     }
 }
 
-fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> {
+fn outlook(home: &Home, logs: &[LogReader], event: &Event) -> anyhow::Result<Outlook> {
     if matches!(event.outcome(), Outcome::Closed | Outcome::Unused) || event.lacked_credential() {
         return Ok(Outlook::default());
     }
@@ -232,13 +231,13 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
         return Ok(Outlook { text: text.to_owned(), ..Outlook::default() });
     }
 
-    let Some(input) = Input::from_audit_record(&event.0)? else { return Ok(Outlook::default()) };
+    let Some(input) = event.input()? else { return Ok(Outlook::default()) };
     let Some(workload) = owner(home, event)? else {
         return outlook_without_owner(home, logs, event, &input);
     };
 
     // The grant of a port-forward ends with its command, so the current bundle says nothing about the next one.
-    if event.text("direction") == "ingress" && event.text("peer").starts_with(FORWARD_IDENTITY_PREFIX) {
+    if event.is_inbound() && event.network().peer.starts_with(FORWARD_IDENTITY_PREFIX) {
         return Ok(Outlook::default());
     }
 
@@ -255,7 +254,8 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
     }
 
     let rule = if now.rule.is_empty() { "A rule".to_owned() } else { format!("Rule {}", now.rule) };
-    if (now.verdict == ForecastVerdict::Allow || matches!(now.reason.as_str(), "connect" | "callee_unavailable"))
+    if (now.verdict == ForecastVerdict::Allow
+        || matches!(now.reason.known(), Some(Reason::Connect | Reason::CalleeUnavailable)))
         && let Some(CalleeFailure { reason, cause }) = callee_failure(home, logs, event, &input, &workload)?
     {
         now.verdict = ForecastVerdict::Unknown;
@@ -268,10 +268,10 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
             (format!("{rule} now permits it. The destination has not been tried since."), None)
         }
         ForecastVerdict::Allow => (format!("{rule} permits it now."), None),
-        ForecastVerdict::Unknown if now.reason == "connect" => {
+        ForecastVerdict::Unknown if now.reason == Reason::Connect => {
             ("The connection is accepted now, and each request in it is decided separately.".to_owned(), None)
         }
-        _ if attempt.full_id() != event.full_id() && now.reason == attempt.reason() => {
+        _ if attempt.full_id() != event.full_id() && now.reason == attempt.network().reason => {
             (format!("{rule} matches now, but the latest attempt failed: see `nova why {}`.", attempt.id()), None)
         }
         ForecastVerdict::Unknown => ("No grant is missing, so it fails until this cause is fixed.".to_owned(), None),
@@ -289,7 +289,7 @@ fn outlook(home: &Home, logs: &[Log], event: &Event) -> anyhow::Result<Outlook> 
     Ok(Outlook { forecast: Some(now), text, flag })
 }
 
-fn outlook_without_owner(home: &Home, logs: &[Log], event: &Event, input: &Input) -> anyhow::Result<Outlook> {
+fn outlook_without_owner(home: &Home, logs: &[LogReader], event: &Event, input: &Input) -> anyhow::Result<Outlook> {
     let proposal = local_proposal(home, event, input, logs, None);
     let remarks = match &proposal {
         Ok(proposal) => proposal.describe_warnings(),
@@ -304,7 +304,7 @@ fn outlook_without_owner(home: &Home, logs: &[Log], event: &Event, input: &Input
 /// Returns the grant that `nova allow` would add to `workload`, or why it would refuse.
 fn missing_grant(
     home: &Home,
-    logs: &[Log],
+    logs: &[LogReader],
     event: &Event,
     input: &Input,
     workload: &Workload,
@@ -320,14 +320,14 @@ fn missing_grant(
 /// the cause, which the callee's supervisor keeps to itself.
 fn callee_failure(
     home: &Home,
-    logs: &[Log],
+    logs: &[LogReader],
     event: &Event,
     input: &Input,
     owner: &Workload,
 ) -> anyhow::Result<Option<CalleeFailure>> {
     let all = records::list(home)?;
     let callee = match input.host() {
-        _ if event.text("direction") == "ingress" => Some(owner),
+        _ if event.is_inbound() => Some(owner),
         Some(host) if !names::is_external(host.as_str(), owner) => names::resolve(host.as_str(), owner, &all),
         _ => None,
     };
@@ -335,65 +335,15 @@ fn callee_failure(
 
     if !matches!(node::local(home).status(callee)?.state, State::Running { .. }) {
         let cause = format!("{name} is not running");
-        return Ok(Some(CalleeFailure { reason: "endpoint_not_ready".to_owned(), cause }));
+        return Ok(Some(CalleeFailure { reason: Reason::EndpointNotReady.into(), cause }));
     }
 
-    let last = Event::newest(logs, ("pod_uid", &callee.pod_uid), |other| {
-        let is_same_port = other.text("direction") == "ingress" && other.0["dest_port"] == event.0["dest_port"];
-        is_same_port && (other.text("verdict") == "allow" || other.is_destination_failure())
+    let last = Event::newest(logs, Field::PodUid, &callee.pod_uid, |other| {
+        let is_same_port = other.is_inbound() && other.network().dest_port == event.network().dest_port;
+        is_same_port && (other.verdict() == Some(Verdict::Allow) || other.is_destination_failure())
     })?;
     let Some(last) = last.filter(Event::is_failure) else { return Ok(None) };
 
     let cause = format!("the latest call to {name} failed: see `nova why {}`", last.id());
-    Ok(Some(CalleeFailure { reason: last.reason().to_owned(), cause }))
-}
-
-/// Explains the recorded outcome in sentences.
-pub(super) fn explanation(event: &Event, owner: Option<&Workload>) -> String {
-    explain_with(&[EXPLANATIONS], event, owner)
-}
-
-fn explain_with(tables: &[&str], event: &Event, owner: Option<&Workload>) -> String {
-    let published = owner.and_then(|owner| owner.named_published().find(|(name, _)| name == event.text("dest_host")));
-    let port = match (event.port(), published) {
-        (Some(port), _) => format!("port {port}"),
-        (None, Some((_, port))) => format!("port {} (published on {})", port.target, port.listen),
-        (None, None) => "its published port".to_owned(),
-    };
-
-    // Text and field names alternate. Substituted values are never scanned again.
-    let mut text = String::new();
-    for (index, part) in template(tables, event).split(['{', '}']).enumerate() {
-        if index % 2 == 0 {
-            text += part;
-        } else if part == "port" {
-            text += &port;
-        } else {
-            text += &escape(event.text(part));
-        }
-    }
-    text.truncate(text.trim_end().len());
-
-    if let Some(method) = event.method_override().map(escape) {
-        text += &format!(" A header or parameter asks the server to execute it as {method}, so it needs both methods.");
-    }
-
-    text
-}
-
-/// Returns the most specific explanation of `event` in `tables`.
-fn template<'a>(tables: &[&'a str], event: &Event) -> &'a str {
-    let code = if event.outcome() == Outcome::Closed { "after_response" } else { event.reason() };
-    let with_detail = format!("{code}/{}", event.text("detail"));
-    let only_detail = format!("*/{}", event.text("detail"));
-    let with_direction = format!("{code}/{}", event.text("direction"));
-
-    for key in [with_detail.as_str(), only_detail.as_str(), with_direction.as_str(), code, "*"] {
-        let mut lines = tables.iter().flat_map(|table| table.lines());
-        if let Some(template) = lines.find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')) {
-            return template;
-        }
-    }
-
-    ""
+    Ok(Some(CalleeFailure { reason: last.network().reason.clone(), cause }))
 }

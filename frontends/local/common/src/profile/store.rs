@@ -12,13 +12,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use std::{fs, io};
 
+use nova_audit::{Record, SyscallKind};
 use nova_bundle::{SigningKey, VerifyKeys};
 use nova_daemon::files::unless_missing;
 use nova_local_api::Workload;
 use nova_profile::{Profile, Proposal, ProposalOptions};
 use nova_proto::admin::syscalls::Request;
 use nova_proto::ids::{ImageDigest, WorkloadId};
-use serde_json::Value;
+use serde_json::json;
 
 use super::error::ProfileError;
 use crate::home::{Home, StateError, StateLock, write_private};
@@ -66,20 +67,24 @@ impl Recording {
 
         // The last line may still be being written. Any other damage means that a syscall is missing.
         let lines = text.split_inclusive(|byte| *byte == b'\n').filter(|line| line.ends_with(b"\n"));
-        let records: Vec<Value> = lines.map(|line| serde_json::from_slice(line).unwrap_or_default()).collect();
-        let (mut calls, gaps): (Vec<_>, Vec<_>) = records.into_iter().partition(|record| record["kind"] == "syscall");
-
-        let Some(first) = calls.first() else { return Ok(None) };
-        let field = |name: &str| first[name].as_str().unwrap_or_default().to_owned();
-        let workload = field("workload");
-        let image = ImageDigest::new(field("image"))?;
-
-        for record in &mut calls {
-            record["workload"] = ANY_WORKLOAD.into();
+        let mut calls = Vec::new();
+        let mut is_incomplete = false;
+        for line in lines {
+            match Record::parse(line) {
+                Ok(Record::Syscall(record)) if record.event.kind == SyscallKind::Syscall => calls.push(record),
+                _ => is_incomplete = true,
+            }
         }
 
-        let log = calls.iter().map(|record| record.to_string() + "\n").collect();
-        let is_incomplete = !gaps.is_empty();
+        let Some(first) = calls.first() else { return Ok(None) };
+        let workload = first.workload.clone();
+        let image = ImageDigest::new(first.image.as_str())?;
+
+        for record in &mut calls {
+            ANY_WORKLOAD.clone_into(&mut record.workload);
+        }
+
+        let log = calls.iter().map(|record| json!(record).to_string() + "\n").collect();
         Ok(Some(Self { path: path.to_owned(), pod_uid, workload, image, is_incomplete, log, modified }))
     }
 }

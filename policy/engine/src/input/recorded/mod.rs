@@ -10,12 +10,13 @@ use std::hash::{Hash, Hasher};
 use std::net::IpAddr;
 use std::sync::OnceLock;
 
+use nova_audit::{Direction, NetworkRecord, Phase};
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Serialize, Serializer};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use thiserror::Error;
 
-use super::{Direction, Input, LOCAL_CA, Phase, Token};
+use super::{Input, LOCAL_CA, Token};
 
 /// Version of the field mapping, prefixed to each hash.
 const VERSION_PREFIX: &str = "2-";
@@ -147,10 +148,9 @@ impl Input {
     ///
     /// # Errors
     /// Returns [`AuditInputError`] unless the input can be reconstructed exactly.
-    pub fn from_audit_record(record: &Value) -> Result<Option<Self>, AuditInputError> {
-        let patch = &record["input"];
-        let Some(hash) = record["input_hash"].as_str() else {
-            return if patch.is_null() { Ok(None) } else { Err(AuditInputError::HashMismatch) };
+    pub fn from_audit_record(record: &NetworkRecord) -> Result<Option<Self>, AuditInputError> {
+        let Some(hash) = record.input_hash.as_deref() else {
+            return if record.input.is_none() { Ok(None) } else { Err(AuditInputError::HashMismatch) };
         };
 
         if !hash.starts_with(VERSION_PREFIX) {
@@ -158,7 +158,10 @@ impl Input {
         }
 
         let mut full = implied_input(record)?;
-        merge_patch(&mut full, patch);
+        if let Some(input) = &record.input {
+            merge_patch(&mut full, input.patch());
+        }
+
         let input = Self::deserialize(full)?;
         if input.audit_hash().to_string() == hash { Ok(Some(input)) } else { Err(AuditInputError::HashMismatch) }
     }
@@ -327,33 +330,32 @@ fn implied_token<'a>(direction: Direction, phase: Phase, fields: &AuditFields<'a
 }
 
 /// Builds the JSON input that a record's fields imply.
-fn implied_input(record: &Value) -> Result<Value, AuditInputError> {
-    let direction = Direction::deserialize(&record["direction"])?;
-    let phase = Phase::deserialize(&record["phase"])?;
-    let text = |name: &str| record[name].as_str().unwrap_or_default();
-    let src: Option<std::net::SocketAddr> = text("src").parse().ok();
+fn implied_input(record: &NetworkRecord) -> Result<Value, AuditInputError> {
+    let direction = Direction::deserialize(json!(record.direction))?;
+    let phase = Phase::deserialize(json!(record.phase))?;
+    let src: Option<std::net::SocketAddr> = record.src.parse().ok();
     let src_ip = src.map(|src| src.ip().to_canonical().to_string());
-    let tenant = text("tenant");
+    let tenant = &record.tenant;
 
-    let name = text("workload");
+    let name = &record.workload;
     let workload = if tenant.is_empty() { name.to_owned() } else { format!("{tenant}/{name}") };
     let fields = AuditFields {
         workload: &workload,
         tenant,
-        peer: text("peer"),
-        peer_ca: text("peer_ca"),
+        peer: &record.peer,
+        peer_ca: &record.peer_ca,
         src: src.map(|src| src.ip()),
-        dest_host: text("dest_host"),
-        dest_port: record["dest_port"].as_u64().and_then(|port| u16::try_from(port).ok()).unwrap_or_default(),
-        method: text("method"),
-        path: text("path"),
-        mcp_method: text("mcp_method"),
-        mcp_tool: text("mcp_tool"),
+        dest_host: &record.dest_host,
+        dest_port: record.dest_port.unwrap_or_default(),
+        method: &record.method,
+        path: &record.path,
+        mcp_method: &record.mcp_method,
+        mcp_tool: &record.mcp_tool,
     };
 
     let mut full = Map::new();
-    full.insert("direction".to_owned(), record["direction"].clone());
-    full.insert("phase".to_owned(), record["phase"].clone());
+    full.insert("direction".to_owned(), json!(direction));
+    full.insert("phase".to_owned(), json!(phase));
     let strings = Input::STRING_FIELDS.into_iter().zip(implied_strings(direction, phase, &fields, src_ip.as_deref()));
     full.extend(strings.filter_map(|(name, text)| Some((name.to_owned(), text?.into()))));
 
@@ -364,15 +366,14 @@ fn implied_input(record: &Value) -> Result<Value, AuditInputError> {
         full.insert("peer_dns".to_owned(), vec![name].into());
     }
     if let Some((issuer, subject)) = implied_token(direction, phase, &fields) {
-        full.insert("jwt".to_owned(), serde_json::json!({"issuer": issuer, "subject": subject}));
+        full.insert("jwt".to_owned(), json!({"issuer": issuer, "subject": subject}));
     }
 
     Ok(full.into())
 }
 
 /// Applies a JSON merge patch (RFC 7396, section 2).
-fn merge_patch(target: &mut Value, patch: &Value) {
-    let Value::Object(patch) = patch else { return };
+fn merge_patch(target: &mut Value, patch: &Map<String, Value>) {
     if !target.is_object() {
         *target = Value::Object(Map::new());
     }
@@ -381,7 +382,7 @@ fn merge_patch(target: &mut Value, patch: &Value) {
     for (name, change) in patch {
         match change {
             Value::Null => _ = target.remove(name),
-            Value::Object(_) => merge_patch(target.entry(name.clone()).or_insert(Value::Null), change),
+            Value::Object(change) => merge_patch(target.entry(name.clone()).or_insert(Value::Null), change),
             other => _ = target.insert(name.clone(), other.clone()),
         }
     }

@@ -30,6 +30,10 @@ fn audit_record(input: &Input, fields: &AuditFields<'_>) -> Value {
     record
 }
 
+fn reconstruct(record: &Value) -> Result<Option<Input>, AuditInputError> {
+    Input::from_audit_record(&NetworkRecord::deserialize(record).unwrap())
+}
+
 const FIELDS: AuditFields<'_> = AuditFields {
     mcp_method: "",
     mcp_tool: "",
@@ -138,7 +142,7 @@ fn round_trips_with_minimal_patch() {
     for (input, fields, patch) in cases() {
         let record = audit_record(&input, &fields);
         assert_eq!(record["input"], patch, "{record}");
-        assert_eq!(Input::from_audit_record(&record).unwrap(), Some(input), "{record}");
+        assert_eq!(reconstruct(&record).unwrap(), Some(input), "{record}");
     }
 }
 
@@ -148,27 +152,27 @@ fn rejects_modified_or_unsupported_record() {
         let valid = audit_record(&input, &fields);
         let mut changed = valid.clone();
         changed["workload"] = "another".into();
-        assert!(matches!(Input::from_audit_record(&changed), Err(AuditInputError::HashMismatch)), "{changed}");
+        assert!(matches!(reconstruct(&changed), Err(AuditInputError::HashMismatch)), "{changed}");
 
         let hash = valid["input_hash"].as_str().unwrap().replacen("2-", "3-", 1);
         let mut newer_version = valid.clone();
         newer_version["input_hash"] = hash.into();
-        let result = Input::from_audit_record(&newer_version);
+        let result = reconstruct(&newer_version);
         assert!(matches!(result, Err(AuditInputError::UnsupportedVersion)), "{newer_version}");
 
         let mut incomplete = valid;
         incomplete["direction"] = Value::Null;
-        assert!(matches!(Input::from_audit_record(&incomplete), Err(AuditInputError::Input(_))), "{incomplete}");
+        assert!(matches!(reconstruct(&incomplete), Err(AuditInputError::Input(_))), "{incomplete}");
     }
 }
 
 #[test]
 fn rejects_input_without_hash() {
     for (input, _, _) in cases() {
-        let result = Input::from_audit_record(&json!({"input": input}));
+        let result = reconstruct(&json!({"input": input}));
         assert!(matches!(result, Err(AuditInputError::HashMismatch)), "{input:?}");
     }
-    assert!(matches!(Input::from_audit_record(&json!({"workload": "a", "verdict": "deny"})), Ok(None)));
+    assert!(matches!(reconstruct(&json!({"workload": "a", "verdict": "deny"})), Ok(None)));
 }
 
 #[test]
@@ -178,6 +182,6 @@ fn implies_tenant_of_workload() {
         let input = Input::egress_request(source, &Host::parse("api.test").unwrap(), 443, "GET", &path());
         let record = audit_record(&input, &fields);
         assert_eq!(record["input"], patch);
-        assert_eq!(Input::from_audit_record(&record).unwrap(), Some(input));
+        assert_eq!(reconstruct(&record).unwrap(), Some(input));
     }
 }

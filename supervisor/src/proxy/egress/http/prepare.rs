@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue, Request, Uri, Version, header, request};
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 use nova_engine::data::{EgressTarget, Specificity};
 use nova_engine::input::Input;
 use nova_engine::path::CanonicalPath;
@@ -196,7 +196,7 @@ impl Connection {
             // Origin form, since Unix socket clients have no proxy support.
             HttpMode::Socket if uri.authority().is_none() => {
                 let Some(host) = headers.get(header::HOST) else {
-                    record.set_detail("authority_mismatch");
+                    record.set_detail(DetailCode::AuthorityMismatch);
                     record.set_fault(NO_HOST_MESSAGE.to_owned());
                     return Err(Reason::BadDestination);
                 };
@@ -219,7 +219,7 @@ impl Connection {
                     let named_port = destination.authority.port_or(*port);
                     let is_other = named != host || ![*port, tunnel.dialed_port()].contains(&named_port);
                     if is_other && !route.is_some_and(|route| self.guest.accepts_authority(route, named)) {
-                        record.set_detail("authority_mismatch");
+                        record.set_detail(DetailCode::AuthorityMismatch);
                         return Err(Reason::BadDestination);
                     }
 
@@ -401,7 +401,7 @@ pub(super) fn record_host_mismatch(headers: &HeaderMap, target: &Authority, defa
         authority.host() == target.host() && authority.port_or(default_port) == target.port_or(default_port)
     };
     if !host.as_ref().is_some_and(matches_target) {
-        record.set_detail("host_mismatch");
+        record.set_detail(DetailCode::HostMismatch);
     }
 }
 

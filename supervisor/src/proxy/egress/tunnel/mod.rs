@@ -14,7 +14,7 @@ mod sni_check;
 
 use std::sync::Arc;
 
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 use nova_engine::data::EgressTarget;
 use nova_engine::input::Input;
 use nova_engine::transport::TunnelRules;
@@ -27,9 +27,6 @@ use super::route::authorized;
 use crate::audit::Record;
 use crate::authz::Permit;
 use crate::net::stream::{PrefixedStream, Stream};
-
-/// Audit detail: the Service has no endpoints.
-const NO_ENDPOINTS: &str = "no_endpoints";
 
 /// An authorized tunnel.
 pub(super) enum OpenTunnel {
@@ -91,7 +88,7 @@ async fn open_target(
             // Rules apply to pods, so a Service without any has no rules either.
             let is_idle = route.is_some_and(|route| route.is_outside() && !route.service.has_endpoints());
             if is_idle && reason == Reason::NoGrant {
-                record.set_detail(NO_ENDPOINTS);
+                record.set_detail(DetailCode::NoEndpoints);
             }
             return Err(reason);
         }

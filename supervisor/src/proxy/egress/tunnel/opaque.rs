@@ -1,6 +1,6 @@
 //! Opaque tunnels: the opening bytes are checked for SNI, then everything is copied under one permit.
 
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 use nova_engine::data::EgressTarget;
 use nova_model::host::Host;
 
@@ -11,7 +11,7 @@ use crate::authz::{Permit, until_revoked};
 use crate::conn::CloseWatcher;
 use crate::limits::flow::Flow;
 use crate::net::stream::{PrefixedStream, Stream};
-use crate::protocol::client_hello::{self, ExpectedTls, SniError};
+use crate::protocol::client_hello::{ExpectedTls, SniError};
 use crate::proxy::copy::{CopyLimits, copy_bidirectional};
 use crate::proxy::egress::GuestConnection;
 use crate::tls::until_distrusted;
@@ -105,16 +105,16 @@ async fn reject(guest: &GuestConnection, opening: TunnelOpening, violation: SniE
     match violation {
         SniError::UnexpectedTls => {}
         SniError::WrongName(name) => {
-            record.set_detail(client_hello::DIFFERENT_SNI);
+            record.set_detail(DetailCode::DifferentSni);
             record.set_sni(&name);
         }
         SniError::NoName => {
-            record.set_detail(client_hello::NO_SNI);
+            record.set_detail(DetailCode::NoName);
             let fault = "the ClientHello has no server name; send SNI, or add `sni: optional` to the rule";
             record.set_fault(fault.to_owned());
         }
-        SniError::Malformed => record.set_detail(client_hello::MALFORMED),
-        SniError::TooLong => record.set_detail(client_hello::TOO_LONG),
+        SniError::Malformed => record.set_detail(DetailCode::HelloMalformed),
+        SniError::TooLong => record.set_detail(DetailCode::HelloTooLong),
     }
 
     record.set_close_reason(reason);

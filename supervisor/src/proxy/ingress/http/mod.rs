@@ -11,9 +11,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use http::{HeaderValue, Request};
-use nova_audit::Reason;
+use nova_audit::{Direction, Reason, RecordKind};
 use nova_daemon::clock::Deadline;
-use nova_engine::input::Direction;
 use nova_framing::MessageLimits;
 use nova_model::Port;
 
@@ -21,7 +20,7 @@ use super::client::PendingClient;
 use super::origin::ForwardedHeaders;
 use super::token::BearerAuth;
 use super::{Ingress, xfcc};
-use crate::audit::{AuditSink, Record, RecordKind};
+use crate::audit::{AuditSink, Record};
 use crate::authz::{Decider, Permit};
 use crate::conn::body::InboundBody;
 use crate::conn::{Caller, HttpLimits, Identified};

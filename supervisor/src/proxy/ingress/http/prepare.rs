@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use http::uri::Scheme;
 use http::{Request, Version, header, request};
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 use nova_model::host::Authority;
 
 use super::Connection;
@@ -135,7 +135,7 @@ impl Connection<'_> {
             return Ok(from_host);
         }
 
-        record.set_detail("authority_mismatch");
+        record.set_detail(DetailCode::AuthorityMismatch);
         Err(Reason::BadDestination)
     }
 }

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{bail, ensure};
-use nova_engine::input::{Input, Phase};
+use nova_audit::{DetailCode, Phase, Reason, RecordKind};
+use nova_engine::input::Input;
 use serde_json::json;
 
 use super::paths;
@@ -50,16 +51,16 @@ impl CallLog {
     }
 
     pub(super) fn is_before_start(&self, event: &Event) -> bool {
-        event.0["time"].as_str().is_some_and(|time| time < self.start.as_str())
+        !event.time().is_empty() && event.time() < self.start.as_str()
     }
 
     /// Parses a line, or counts it as damaged.
     pub(super) fn parse(&mut self, line: &str) -> Option<Event> {
-        let record = serde_json::from_str(line);
-        if record.is_err() {
+        let event = Event::from_line(line);
+        if event.is_none() {
             self.skip(DAMAGED, 1);
         }
-        record.ok().map(Event)
+        event
     }
 
     /// Adds a record. The order does not matter.
@@ -67,17 +68,17 @@ impl CallLog {
         if event.is_syscall() {
             return;
         }
-        if event.text("kind") == "summary" {
+        if event.network().kind == RecordKind::Summary {
             return self.skip("calls exceeded the log's rate limit, and were only counted", event.count());
         }
-        if event.text("kind") == "lost" {
+        if event.network().kind == RecordKind::Lost {
             self.add_gap("a supervisor crashed, which loses its latest records".to_owned());
         }
 
-        match Input::from_audit_record(&event.0) {
+        match event.input() {
             // Any rule for a host allows its lookups.
             Ok(Some(input)) if input.is_lookup() => {}
-            Ok(Some(input)) if input.is_for(event.text("tenant"), event.text("workload")) => self.insert(event, input),
+            Ok(Some(input)) if input.is_for(event.tenant(), event.workload()) => self.insert(event, input),
             Ok(None) if event.is_failure() && !event.is_hangup() => {
                 self.skip("calls were rejected before any rule applied, as for an invalid or overlong path", 1);
             }
@@ -114,13 +115,13 @@ impl CallLog {
 
         let first = || Call { event: event.clone(), input: input.clone(), open_streams: None, is_to_mcp_server: false };
         let call = calls.entry(key).or_insert_with(first);
-        match event.text("kind") {
-            "open" => *call.open_streams.get_or_insert(0) += 1,
-            "close" | "lost" => *call.open_streams.get_or_insert(0) -= 1,
+        match event.network().kind.known() {
+            Some(RecordKind::Open) => *call.open_streams.get_or_insert(0) += 1,
+            Some(RecordKind::Close | RecordKind::Lost) => *call.open_streams.get_or_insert(0) -= 1,
             _ => {}
         }
 
-        if event.text("time") > call.event.text("time") {
+        if event.time() > call.event.time() {
             call.event = event;
             call.input = input;
         }
@@ -156,18 +157,21 @@ impl Call {
 
     /// Returns whether a rule allowed the call, even if it then failed.
     pub(super) fn had_rule(&self) -> bool {
-        !self.event.needed_audit_mode() && !self.was_denied() && self.event.reason() != "name_forbidden"
+        !self.event.needed_audit_mode() && !self.was_denied() && self.event.reason() != Some(Reason::NameForbidden)
     }
 
     /// Refuses the calls that need the user's own decision.
     pub(super) fn check_routine(&self) -> anyhow::Result<()> {
+        let reason = self.event.reason_label();
         match self.event.reason() {
-            "needs_opaque_grant" => bail!(LIFTS_LIMITS),
-            "address_forbidden" => bail!("it led to a private or reserved address"),
-            "name_forbidden" => bail!("its wildcard does not extend to this name"),
-            _ if self.event.text("detail") == "placeholder_rule" => bail!("it is allowed, but not with its secret"),
-            "ceiling" => bail!("a PolicyCeiling forbids the destination"),
-            reason => ensure!(proposal::lacks_grant(&self.event), "it failed with {reason}, not for lack of a rule"),
+            Some(Reason::NeedsOpaqueGrant) => bail!(LIFTS_LIMITS),
+            Some(Reason::AddressForbidden) => bail!("it led to a private or reserved address"),
+            Some(Reason::NameForbidden) => bail!("its wildcard does not extend to this name"),
+            _ if self.event.detail() == Some(DetailCode::PlaceholderRule) => {
+                bail!("it is allowed, but not with its secret")
+            }
+            Some(Reason::Ceiling) => bail!("a PolicyCeiling forbids the destination"),
+            _ => ensure!(proposal::lacks_grant(&self.event), "it failed with {reason}, not for lack of a rule"),
         }
 
         ensure!(self.input.path().is_none_or(|path| path.len() <= MAX_PATH_LEN), "its path is too long");
@@ -188,9 +192,12 @@ fn key(event: &Event, input: &Input) -> String {
         fields["src_ip"].take();
     }
 
+    let record = event.network();
     // A passing failure, such as a Service without endpoints, must not hide the calls that worked.
-    let cause = if event.is_denial() { [event.reason(), event.text("detail")] } else { ["", ""] };
+    let cause = if event.is_denial() { [record.reason.as_str(), record.detail.as_str()] } else { ["", ""] };
     // Nor must an earlier suggestion, which the user may have deleted since.
-    let was_suggested = event.text("rule").split("--").next() == Some(POLICY_NAME);
-    json!([fields, event.0["dest_service"], event.0["dest_port"], cause, was_suggested]).to_string()
+    let was_suggested = record.rule.split("--").next() == Some(POLICY_NAME);
+    // As `null`, a missing Service sorts last.
+    let service = Some(&record.dest_service).filter(|service| !service.is_empty());
+    json!([fields, service, record.dest_port, cause, was_suggested]).to_string()
 }

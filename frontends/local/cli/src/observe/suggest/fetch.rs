@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use anyhow::Context;
+use nova_audit::{LogRecord, Record};
 use nova_policy::spec::RuleSpec;
 use serde_json::Value;
 
@@ -97,15 +98,19 @@ pub(super) fn add_line(log: &mut CallLog, namespace: &str, config: &Value, line:
     let Some(event) = log.parse(line) else { return };
     let node = text(config, "/metadata/name");
 
-    match event.text("kind") {
+    match event.record() {
         _ if log.is_before_start(&event) => {}
-        "rotated" => log.add_gap(format!("node {node} has deleted records from before {:.19}", event.text("time"))),
-        "torn" => log.add_gap(format!("a supervisor of node {node} crashed, which loses its latest records")),
-        _ if event.text("tenant") != namespace => {}
+        Record::Log(LogRecord::Rotated { time, .. }) => {
+            log.add_gap(format!("node {node} has deleted records from before {time:.19}"))
+        }
+        Record::Log(LogRecord::Torn { .. }) => {
+            log.add_gap(format!("a supervisor of node {node} crashed, which loses its latest records"))
+        }
+        _ if event.tenant() != namespace => {}
         _ if runs_workload(config, &event) => log.add(event),
         _ => log.add_gap(format!(
             "node {node} does not run {:.63} now, so only its Events count for that workload",
-            event.text("workload")
+            event.workload()
         )),
     }
 }

@@ -77,7 +77,8 @@ pub(super) fn stand_in(name: &str, pod_uid: &str) -> Workload {
 }
 
 fn allows(policy: &Policy, call: &Call) -> bool {
-    proposal::lacks_grant(&call.event) && forecast(policy, &call.input, &call.event.0).verdict != ForecastVerdict::Deny
+    proposal::lacks_grant(&call.event)
+        && forecast(policy, &call.input, call.event.network()).verdict != ForecastVerdict::Deny
 }
 
 impl Draft {

@@ -22,6 +22,8 @@ mod tests;
 use std::ops::ControlFlow;
 
 use anyhow::Context;
+use nova_audit::{Direction, Field};
+use nova_daemon::audit::LogReader;
 use nova_local::home::Home;
 use nova_local::records;
 use nova_local_api::Workload;
@@ -32,7 +34,7 @@ use self::calls::CallLog;
 use self::flags::Suggestion;
 use super::cluster::NOVA_NAMESPACE;
 use super::event::Event;
-use super::log::{self, Log, raw_field};
+use super::log;
 use crate::kubectl::Kubectl;
 use crate::output;
 use crate::rules::manage;
@@ -109,7 +111,7 @@ pub(super) fn allow_all(home: &Home, name: &str, is_confirmed: bool) -> anyhow::
     output::say("The grants are active.")
 }
 
-fn suggest_flags(home: &Home, logs: &[Log], workload: &Workload) -> anyhow::Result<Suggestion> {
+fn suggest_flags(home: &Home, logs: &[LogReader], workload: &Workload) -> anyhow::Result<Suggestion> {
     let proxies = KnownProxies::load(home, Some(workload))?;
     let calls = local_calls(logs, workload)?;
     flags::suggest(workload.clone(), records::list(home)?, proxies, calls)
@@ -125,13 +127,13 @@ fn print_flags(Suggestion { flags, report, .. }: &Suggestion) -> anyhow::Result<
 }
 
 /// Returns a stand-in for the last workload that had this name.
-fn removed_workload(logs: &[Log], name: &str) -> anyhow::Result<Workload> {
-    let last = Event::newest(logs, ("workload", name), |_| true)?;
+fn removed_workload(logs: &[LogReader], name: &str) -> anyhow::Result<Workload> {
+    let last = Event::newest(logs, Field::Workload, name, |_| true)?;
     let last = last.with_context(|| format!("no workload {name:?} in the audit logs: see `nova observe`"))?;
-    Ok(flags::stand_in(name, last.text("pod_uid")))
+    Ok(flags::stand_in(name, last.pod_uid()))
 }
 
-fn local_calls(logs: &[Log], workload: &Workload) -> anyhow::Result<CallLog> {
+fn local_calls(logs: &[LogReader], workload: &Workload) -> anyhow::Result<CallLog> {
     let mut calls = CallLog::default();
     for log in logs {
         if let Some(time) = log.deleted_before() {
@@ -139,8 +141,8 @@ fn local_calls(logs: &[Log], workload: &Workload) -> anyhow::Result<CallLog> {
         }
 
         log.history(|line| {
-            if raw_field(line, "pod_uid") == Some(&workload.pod_uid)
-                && raw_field(line, "direction") == Some("egress")
+            if Field::PodUid.peek(line) == Some(&workload.pod_uid)
+                && Field::Direction.peek_code(line) == Some(Direction::Egress)
                 && let Some(event) = calls.parse(line)
             {
                 calls.add(event);

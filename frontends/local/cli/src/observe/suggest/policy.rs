@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
+use nova_audit::{Direction, Reason};
 use nova_engine::data::AUDIT_RULE;
-use nova_engine::input::Direction;
 use nova_model::host::HostKind;
 use nova_policy::spec::RuleSpec;
 use serde_json::{Value, json};
@@ -106,8 +106,8 @@ fn propose(namespace: &Namespace, topology: &Topology<'_>, call: &Call) -> anyho
     ensure!(!is_private, "this private address may be that of a deleted pod; if not, write a rule with `cidr`");
 
     // A second rule with another credential or TLS mode would conflict with the first.
-    let has_other_rule = matches!(call.event.reason(), "l7_mismatch" | "mcp_mismatch")
-        || !["", AUDIT_RULE].contains(&call.event.text("rule"));
+    let has_other_rule = matches!(call.event.reason(), Some(Reason::L7Mismatch | Reason::McpMismatch))
+        || !["", AUDIT_RULE].contains(&call.event.network().rule.as_str());
     ensure!(call.is_to_workload() || !has_other_rule, "another rule inspects this host; add the request to that rule");
 
     if call.was_denied() {
@@ -116,7 +116,7 @@ fn propose(namespace: &Namespace, topology: &Topology<'_>, call: &Call) -> anyho
         ensure!(from.workload.is_some() && from.namespace.is_none(), "a client from outside the namespace was denied");
         proposed.warnings.push("allows calls that were denied".to_owned());
     }
-    if call.input.peer().is_some() && call.event.0["input"]["peer_pod"].is_object() {
+    if call.input.peer().is_some() && call.event.network().peer_namespace().is_some() {
         proposed.warnings.push("seen only before the caller moved into nova".to_owned());
     }
 

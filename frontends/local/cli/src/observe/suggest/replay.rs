@@ -7,8 +7,9 @@ use std::fmt::Display;
 use std::net::Ipv4Addr;
 
 use anyhow::{anyhow, bail};
+use nova_audit::Direction;
 use nova_engine::data::NodeData;
-use nova_engine::input::{Direction, Input};
+use nova_engine::input::Input;
 use nova_engine::reference;
 use nova_model::yaml::{Node, Position};
 use nova_model::{DEV_TRUST_DOMAIN, Table};
@@ -114,7 +115,7 @@ impl Replay {
 
         let mut fields = json!(input.clone().with_workload(input.workload()).with_trust_domain(DEV_TRUST_DOMAIN));
         if input.direction() == Direction::Ingress {
-            fields["port"] = json!(port_name(&event.0["dest_port"]));
+            fields["port"] = json!(port_name(event.network().dest_port.unwrap_or_default()));
         }
         serde_json::from_value(fields).is_ok_and(|input| reference::decide(&self.0, &input).allow)
     }

@@ -40,7 +40,7 @@ pub(super) struct UncoveredCall {
 
 impl Report {
     pub(super) fn add_uncovered(&mut self, event: &Event, reason: String) {
-        let workload = event.text("workload").to_owned();
+        let workload = event.workload().to_owned();
         self.not_covered.push(UncoveredCall { id: event.id(), workload, call: event.call(), reason });
     }
 

@@ -31,7 +31,7 @@ impl Namespace {
         let mut current = Vec::new();
         for mut call in calls {
             if self.is_through_manual_service(&call) {
-                call.event.0["dest_service"].take();
+                call.event.forget_service();
             }
 
             match self.update_caller(&mut call, &pod_addresses) {

@@ -12,8 +12,7 @@ use super::calls::CallLog;
 use super::report::Report;
 use super::rollout::Namespace;
 use super::{fetch, flags, policy};
-use crate::observe::event::Event;
-use crate::observe::tests::with;
+use crate::observe::tests::{to_event, with};
 
 const UUID: &str = "123e4567-e89b-12d3-a456-426614174000";
 
@@ -75,7 +74,7 @@ fn pod(app: &str, class: Option<&str>) -> Value {
 fn log_of(records: &[Value]) -> CallLog {
     let mut log = CallLog::default();
     for record in records {
-        log.add(Event(record.clone()));
+        log.add(to_event(record));
     }
     log
 }

@@ -10,6 +10,8 @@ use std::{panic, process, thread};
 
 use anyhow::{Context, ensure};
 use nix::sys::signal::{SigSet, Signal};
+use nova_audit::Field;
+use nova_daemon::audit::LogReader;
 use nova_local::home::Home;
 use nova_local::{pid_file, records};
 use nova_local_api::{LabelSelector, State, WorkloadInfo};
@@ -20,8 +22,8 @@ use serde_json::json;
 
 use self::model::{Model, Stats, WINDOW_SECS, is_recent, unix_second};
 use super::allow::{self, PendingGrant};
-use super::event::Event;
-use super::log::{self, Log, raw_field};
+use super::event::{Event, may_be_failure};
+use super::log;
 use super::why;
 use crate::output::{self, now_ms};
 use crate::{node, ps};
@@ -39,7 +41,7 @@ pub(crate) struct TopArgs {
 }
 
 struct Top {
-    logs: Vec<Log>,
+    logs: Vec<LogReader>,
     model: Model,
     rows: Vec<Row>,
     is_node_running: bool,
@@ -79,8 +81,8 @@ pub(crate) fn top(home: &Home, args: &TopArgs) -> anyhow::Result<()> {
     if args.json {
         let denials = top.model.denials.iter().map(|denial| &denial.event).map(|event| {
             json!({
-                "short_id": event.id(), "time": event.text("time"), "workload": event.text("workload"),
-                "verdict": event.text("verdict"), "reason": event.reason(), "call": event.call(),
+                "short_id": event.id(), "time": event.time(), "workload": event.workload(),
+                "verdict": event.record().verdict(), "reason": event.reason_label(), "call": event.call(),
                 "count": event.count(),
             })
         });
@@ -133,12 +135,12 @@ impl Top {
         for log in &logs {
             let mut older = 0;
             log.history(|line| {
-                let is_old = !raw_field(line, "time").is_some_and(|time| is_recent(unix_second(time), now));
+                let is_old = !Field::Time.peek(line).is_some_and(|time| is_recent(unix_second(time), now));
                 if is_old {
                     older += 1;
                 }
 
-                let is_relevant = !is_old || matches!(raw_field(line, "verdict"), Some("deny" | "error"));
+                let is_relevant = !is_old || may_be_failure(line);
                 if is_relevant && let Some(event) = Event::parse(line) {
                     model.count(&event, now);
                     model.list(event, true);
@@ -148,7 +150,7 @@ impl Top {
             })?;
         }
 
-        model.denials.make_contiguous().sort_by(|a, b| b.event.text("time").cmp(a.event.text("time")));
+        model.denials.make_contiguous().sort_by(|a, b| b.event.time().cmp(a.event.time()));
 
         let mut top = Self { logs, model, rows: Vec::new(), is_node_running: false, dialog: None };
         top.refresh(home)?;

@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::UNIX_EPOCH;
 
+use nova_audit::{Direction, Outcome, RecordKind};
 use serde::Serialize;
 
-use crate::observe::event::{Event, Outcome};
+use crate::observe::event::Event;
 
 /// The period that rates, percentiles and counts cover, in seconds.
 pub(super) const WINDOW_SECS: u64 = 60;
@@ -62,11 +63,11 @@ impl Model {
 
     /// Counts a record in its workload's statistics.
     pub(super) fn count(&mut self, event: &Event, now: u64) {
-        let second = unix_second(event.text("time"));
+        let second = unix_second(event.time());
         if !is_recent(second, now) {
             return;
         }
-        let Some(buckets) = self.traffic.get_mut(event.text("pod_uid")) else { return };
+        let Some(buckets) = self.traffic.get_mut(event.pod_uid()) else { return };
 
         let bucket = buckets.entry(second).or_default();
         match event.outcome() {
@@ -74,8 +75,8 @@ impl Model {
             Outcome::Denied => bucket.denied += event.count(),
             Outcome::Failed => bucket.failed += event.count(),
             Outcome::Allowed | Outcome::Closed => {
-                if event.text("kind") == "request"
-                    && let Some(duration) = event.0["duration_us"].as_u64()
+                if event.network().kind == RecordKind::Request
+                    && let Some(duration) = event.network().duration_us
                 {
                     let unit = 10u64.pow(duration.checked_ilog10().unwrap_or(0).saturating_sub(1));
                     *bucket.durations.entry(duration / unit * unit).or_default() += 1;
@@ -83,30 +84,29 @@ impl Model {
             }
         }
 
-        match event.text("direction") {
-            "ingress" => bucket.inbound += event.count(),
-            "egress" => bucket.outbound += event.count(),
-            _ => {}
+        match event.network().direction.known() {
+            Some(Direction::Ingress) => bucket.inbound += event.count(),
+            Some(Direction::Egress) => bucket.outbound += event.count(),
+            None => {}
         }
     }
 
     /// Lists a record if it is a failure. One from the history is added at the end, if there is room.
     pub(super) fn list(&mut self, event: Event, is_history: bool) {
         // The caller has a record of the same call.
-        if !event.is_failure() || event.0["call_id"].is_string() {
+        if !event.is_failure() || event.call_id().is_some() {
             return;
         }
 
         // An inbound call from an address names the client's port, which differs each time.
-        let call = match event.text("src").rsplit_once(':') {
-            Some((ip, _)) if event.text("direction") == "ingress" => event.call().replace(event.text("src"), ip),
+        let call = match event.network().src.rsplit_once(':') {
+            Some((ip, _)) if event.is_inbound() => event.call().replace(&event.network().src, ip),
             _ => event.call(),
         };
 
-        let key = format!("{} {} {} {call}", event.text("pod_uid"), event.reason(), event.0["dest_port"]);
+        let key = format!("{} {} {:?} {call}", event.pod_uid(), event.reason_label(), event.network().dest_port);
         if let Some(Denial { event: first, .. }) = self.denials.iter_mut().find(|denial| denial.key == key) {
-            first.0["count"] = (first.count() + event.count()).into();
-            first.0["time"] = first.text("time").max(event.text("time")).to_owned().into();
+            first.add_repetition(&event);
         } else if !is_history {
             self.denials.push_front(Denial { key, event });
             if self.denials.len() > MAX_DENIALS {
@@ -187,9 +187,10 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::observe::tests::to_event;
 
     fn request(verdict: &str, path: &str, duration_us: u64) -> Event {
-        Event(json!({
+        to_event(&json!({
             "time": "1970-01-01T00:01:40.5Z", "kind": "request", "direction": "egress", "pod_uid": "p", "path": path,
             "dest_host": "a.test", "dest_port": 80, "method": "GET", "verdict": verdict, "duration_us": duration_us,
         }))
@@ -202,8 +203,8 @@ mod tests {
         model.select(0);
         (0..5 * MAX_DENIALS).for_each(|n| model.list(request("deny", &format!("/{}", n / 2), 0), false));
         assert_eq!(model.denials.len(), MAX_DENIALS);
-        assert_eq!((model.denials[0].event.text("path"), model.denials[0].event.count()), ("/499", 2));
-        assert_eq!(model.select(0).unwrap().text("path"), "/chosen");
+        assert_eq!((model.denials[0].event.network().path.as_str(), model.denials[0].event.count()), ("/499", 2));
+        assert_eq!(model.select(0).unwrap().network().path.as_str(), "/chosen");
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Draws the screen. All variable text is reduced to printable ASCII, so one byte takes one cell.
 
+use nova_audit::Outcome;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::Stylize;
@@ -8,7 +9,7 @@ use ratatui::widgets::{List, ListState, Paragraph};
 
 use super::model::{WINDOW_SECS, unix_second};
 use super::{Dialog, Row, Top};
-use crate::observe::event::{Event, Outcome};
+use crate::observe::event::Event;
 use crate::output::{self, escape, truncate};
 
 const MIN_WIDTH: u16 = 40;
@@ -111,10 +112,10 @@ fn workload_columns([name, status, inbound, outbound, p50, p99, denied, failed]:
 }
 
 fn denial_line(event: &Event, is_selected: bool, width: usize) -> Line<'static> {
-    let age = output::age(unix_second(event.text("time")) * 1000);
+    let age = output::age(unix_second(event.time()) * 1000);
     let is_denied = event.outcome() == Outcome::Denied;
     let mut start =
-        denial_columns(&event.id(), &age, &escape(event.text("workload")), if is_denied { "deny" } else { "error" });
+        denial_columns(&event.id(), &age, &escape(event.workload()), if is_denied { "deny" } else { "error" });
     let call = event.brief(width.saturating_sub(start.len()));
 
     start.replace_range(..1, if is_selected { ">" } else { " " });
