@@ -2,7 +2,6 @@
 
 use std::io::{self, Read, Write};
 
-use anyhow::Context;
 use nova_images::blobs::hex;
 use nova_images::store::{Image, ImageStore};
 use nova_proto::ids::ImageDigest;
@@ -25,8 +24,8 @@ pub(crate) struct BaseImage {
 }
 
 impl BaseImage {
-    pub(crate) fn new(store: &ImageStore, image: &Image) -> anyhow::Result<Self> {
-        let layers = store.layers(&image.id)?.context(NO_LAYERS)?;
+    pub(crate) fn new(store: &ImageStore, image: &Image) -> io::Result<Self> {
+        let layers = store.layers(&image.id)?.ok_or_else(|| io::Error::other(NO_LAYERS))?;
         let config = complete_history(store.raw_config(&image.id)?, layers.len())?;
         Ok(Self { id: hex(&sha256(&config)).to_owned(), config, layers })
     }

@@ -4,22 +4,20 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
-use nova_daemon::terminal::escape;
 use nova_images::blobs::hex;
+use nova_local::client::console::ConsoleSession;
 use nova_local::files::Files;
 use nova_local::home::Home;
 use nova_local::records;
 use nova_local_api::{Attach, Workload};
-use nova_local_client::{Draft, LocalNode, Note, check_boot, create, emulation};
+use nova_local_client::{Draft, LifecycleError, LocalNode, Note, check_boot, create, emulation};
 use nova_model::spec::MountSpec;
 use nova_proto::container::{Message, Process, WindowSize};
 use nova_registry::{PullPolicy, sha256};
 
-use crate::console::{Session, TICK_INTERVAL};
-use crate::log::{BuildLog, DenialReporter};
+use crate::error::{BuilderError, IMAGE_VARIABLE};
+use crate::log::{BuildLog, DenialReporter, TICK_INTERVAL};
 
-const IMAGE_VARIABLE: &str = "NOVA_BUILDER_IMAGE";
 const DEFAULT_IMAGE: &str = "quay.io/buildah/stable:latest";
 /// Marks a builder. The value is its cache volume.
 const LABEL: &str = "nova.builder";
@@ -36,7 +34,7 @@ pub(crate) struct Builder<'a> {
     pub(crate) workload: Workload,
     socket: PathBuf,
     /// The main process only waits for the end of its input, so the builder exits even if this process is killed.
-    main: Option<Session>,
+    main: Option<ConsoleSession>,
     _cache_lock: File,
 }
 
@@ -60,13 +58,13 @@ impl<'a> Builder<'a> {
         scope: &str,
         denials: &dyn DenialReporter,
         log: &mut BuildLog<'_>,
-    ) -> anyhow::Result<Self> {
+    ) -> Result<Self, BuilderError> {
         let volume = cache_volume(scope);
         configure(&mut draft.workload, &volume);
         emulation::check(node, &draft.workload)?;
 
         let pulled = node.puller().ensure(&draft.shared, &draft.workload.image_name, PullPolicy::Missing);
-        pulled.with_context(|| format!("the builder image, which {IMAGE_VARIABLE} selects, is unavailable"))?;
+        pulled.map_err(|cause| BuilderError::Image { cause })?;
 
         let lock = lock_cache(node.home(), &volume, log)?;
         remove_abandoned(node, &volume)?;
@@ -77,7 +75,7 @@ impl<'a> Builder<'a> {
         let mut builder = Self { node, workload, socket: PathBuf::new(), main: None, _cache_lock: lock };
 
         log.follow(denials.follow(&builder.workload)?);
-        builder.boot(log).context("failed to start the builder")?;
+        builder.boot(log).map_err(|cause| BuilderError::Start { cause: Box::new(cause) })?;
         Ok(builder)
     }
 
@@ -86,17 +84,16 @@ impl<'a> Builder<'a> {
         &self,
         dir: &str,
         produce: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<(), BuilderError> {
         let files = Files::open(&self.node.client(), &self.workload.pod_uid)?;
         Ok(files.write(Path::new(dir), false, produce)?)
     }
 
     /// Calls a function of `builder.sh`, and returns its standard output.
-    pub(crate) fn query(&self, function: &str, log: &mut BuildLog<'_>) -> anyhow::Result<String> {
+    pub(crate) fn query(&self, function: &str, log: &mut BuildLog<'_>) -> Result<String, BuilderError> {
         let mut response = io::Cursor::new(vec![0; MAX_RESPONSE_BYTES].into_boxed_slice());
         let called = self.call(function, Vec::new(), &mut response, log);
-        called
-            .with_context(|| format!("failed to prepare the builder; check {IMAGE_VARIABLE}, or delete its volume"))?;
+        called.map_err(|cause| BuilderError::Prepare { cause: Box::new(cause) })?;
 
         Ok(String::from_utf8_lossy(&response.get_ref()[..response.position() as usize]).into_owned())
     }
@@ -108,32 +105,33 @@ impl<'a> Builder<'a> {
         args: Vec<String>,
         stdout: &mut dyn Write,
         log: &mut BuildLog<'_>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<(), BuilderError> {
         let shell = ["sh", "-c", SCRIPT, "builder", function].map(str::to_owned);
         let process = Process { args: shell.into_iter().chain(args).collect(), ..Process::default() };
         let request = Message::Exec(WindowSize::default(), serde_json::to_vec(&process)?);
 
-        let mut session = Session::open(&self.socket, &request)?;
+        let mut session = ConsoleSession::open(&self.socket, &request, Some(TICK_INTERVAL))?;
         loop {
-            match session.receive(|| log.tick())? {
+            match receive(&mut session, log)? {
                 Message::Stdout(data) => stdout.write_all(&data)?,
                 Message::Stderr(data) => log.copy(&data)?,
-                Message::Error(text) => bail!(text),
-                Message::OutOfMemory => bail!("the builder ran out of memory: raise its limit with --memory"),
+                Message::Error(text) => return Err(BuilderError::Guest(text)),
+                Message::OutOfMemory => return Err(BuilderError::OutOfMemory),
                 Message::Exit(0) => return Ok(()),
-                Message::Exit(code) => bail!("exit code {code}"),
+                Message::Exit(code) => return Err(BuilderError::Exit { code }),
                 _ => {}
             }
         }
     }
 
-    fn boot(&mut self, log: &mut BuildLog<'_>) -> anyhow::Result<()> {
+    fn boot(&mut self, log: &mut BuildLog<'_>) -> Result<(), BuilderError> {
         self.node.boot(&self.workload, 0)?;
         self.socket = self.node.client().call(Attach { id: self.workload.pod_uid.clone() })?.socket;
 
-        let main = self.main.insert(Session::open(&self.socket, &Message::Start(WindowSize::default()))?);
-        match main.receive(|| log.tick()) {
-            Ok(Message::Error(text)) => bail!(escape(&text)),
+        let start = Message::Start(WindowSize::default());
+        let main = self.main.insert(ConsoleSession::open(&self.socket, &start, Some(TICK_INTERVAL))?);
+        match receive(main, log) {
+            Ok(Message::Error(text)) => Err(BuilderError::Guest(text)),
             Ok(_) => Ok(()),
             Err(error) => {
                 check_boot(&self.workload, &self.node.status(&self.workload)?)?;
@@ -147,7 +145,17 @@ impl Drop for Builder<'_> {
     fn drop(&mut self) {
         self.main = None;
         if let Err(error) = remove(self.node, &self.workload) {
-            self.node.note(Note::CleanupFailed(&*error));
+            self.node.note(Note::CleanupFailed(&error));
+        }
+    }
+}
+
+/// Waits for a message, and stays responsive to denials and cancellation.
+fn receive(session: &mut ConsoleSession, log: &mut BuildLog<'_>) -> Result<Message, BuilderError> {
+    loop {
+        log.tick()?;
+        if let Some(message) = session.poll()? {
+            return Ok(message);
         }
     }
 }
@@ -173,7 +181,7 @@ fn configure(workload: &mut Workload, volume: &str) {
     guest.tty = false;
 }
 
-fn lock_cache(home: &Home, volume: &str, log: &mut BuildLog<'_>) -> anyhow::Result<File> {
+fn lock_cache(home: &Home, volume: &str, log: &mut BuildLog<'_>) -> Result<File, BuilderError> {
     let dir = home.join("build-locks");
     fs::create_dir_all(&dir)?;
     let lock = File::create(dir.join(volume))?;
@@ -193,12 +201,15 @@ fn lock_cache(home: &Home, volume: &str, log: &mut BuildLog<'_>) -> anyhow::Resu
 }
 
 /// Frees the cache from the builder of a killed command.
-fn remove_abandoned(node: &LocalNode, volume: &str) -> anyhow::Result<()> {
+fn remove_abandoned(node: &LocalNode, volume: &str) -> Result<(), BuilderError> {
     for workload in records::with_storage(node.home())? {
         if workload.guest.mounts.iter().any(|mount| mount.volume.as_deref() == Some(volume)) {
             let name = &workload.name;
             let is_builder = workload.project.is_none() && workload.labels.contains_key(LABEL);
-            ensure!(is_builder, "{name} uses the volume {volume}: {}", nova_local::hints::remove_first(name));
+            if !is_builder {
+                return Err(BuilderError::CacheInUse { name: name.clone(), volume: volume.to_owned() });
+            }
+
             remove(node, &workload)?;
         }
     }
@@ -206,7 +217,7 @@ fn remove_abandoned(node: &LocalNode, volume: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn remove(node: &LocalNode, workload: &Workload) -> anyhow::Result<()> {
+fn remove(node: &LocalNode, workload: &Workload) -> Result<(), LifecycleError> {
     // A stop syncs the cache to the disk. It fails if the builder is already gone.
     if node.is_active(workload)? {
         let _ = node.stop(workload);

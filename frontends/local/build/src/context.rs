@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
 use nova_archive::{EntryKind, Selection, Source};
 use nova_daemon::files::{read_bounded, unless_missing};
 use nova_images::flatten::clean;
@@ -40,26 +39,51 @@ pub enum Dockerfile {
     Inline(String),
 }
 
+/// A Dockerfile or an ignore file that cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum ContextError {
+    #[error("the build context {dir:?} is not a directory; clone or unpack it first")]
+    NotDirectory { dir: PathBuf },
+    #[error("the Dockerfile {path:?} does not exist")]
+    MissingDockerfile { path: PathBuf },
+    #[error("the build context has no Dockerfile: create one, or name it with --file")]
+    NoDockerfile,
+    #[error("invalid .dockerignore: {cause}")]
+    InvalidIgnoreFile { cause: regex::Error },
+    #[error("failed to read {path:?}: {cause}")]
+    Read { path: PathBuf, cause: io::Error },
+}
+
 impl BuildContext {
-    pub(crate) fn read_dockerfile(&self, dockerfile: &Dockerfile, shared: &SharedPaths) -> anyhow::Result<String> {
-        if let Self::Directory(dir) = self {
-            ensure!(dir.is_dir(), "the build context {dir:?} is not a directory; clone or unpack it first");
+    pub(crate) fn read_dockerfile(
+        &self,
+        dockerfile: &Dockerfile,
+        shared: &SharedPaths,
+    ) -> Result<String, ContextError> {
+        if let Self::Directory(dir) = self
+            && !dir.is_dir()
+        {
+            return Err(ContextError::NotDirectory { dir: dir.clone() });
         }
 
         match dockerfile {
             Dockerfile::Inline(text) => Ok(text.clone()),
             Dockerfile::Path(path) => {
-                self.read(path, shared)?.with_context(|| format!("the Dockerfile {path:?} does not exist"))
+                self.read(path, shared)?.ok_or_else(|| ContextError::MissingDockerfile { path: path.clone() })
             }
             Dockerfile::Default => {
                 let text = self.read_first(DEFAULT_DOCKERFILES.map(PathBuf::from), shared)?;
-                text.context("the build context has no Dockerfile: create one, or name it with --file")
+                text.ok_or(ContextError::NoDockerfile)
             }
         }
     }
 
     /// Returns the rules for a directory. The sender of an archive has already chosen its files.
-    pub(crate) fn ignore_rules(&self, dockerfile: &Dockerfile, shared: &SharedPaths) -> anyhow::Result<IgnoreRules> {
+    pub(crate) fn ignore_rules(
+        &self,
+        dockerfile: &Dockerfile,
+        shared: &SharedPaths,
+    ) -> Result<IgnoreRules, ContextError> {
         let own = match dockerfile {
             Dockerfile::Default => Some(Path::new(DEFAULT_DOCKERFILES[0])),
             Dockerfile::Path(path) => Some(path.as_path()),
@@ -71,7 +95,7 @@ impl BuildContext {
             Self::Directory(_) => self.read_first(own.into_iter().chain(IGNORE_FILES.map(PathBuf::from)), shared)?,
             Self::Archive(_) => None,
         };
-        IgnoreRules::parse(&text.unwrap_or_default()).context("invalid .dockerignore")
+        IgnoreRules::parse(&text.unwrap_or_default()).map_err(|cause| ContextError::InvalidIgnoreFile { cause })
     }
 
     /// Writes an archive without the ignored files, the state directory and the real paths `hidden`.
@@ -96,17 +120,17 @@ impl BuildContext {
         &self,
         paths: impl IntoIterator<Item = PathBuf>,
         shared: &SharedPaths,
-    ) -> anyhow::Result<Option<String>> {
+    ) -> Result<Option<String>, ContextError> {
         paths.into_iter().find_map(|path| self.read(&path, shared).transpose()).transpose()
     }
 
-    fn read(&self, path: &Path, shared: &SharedPaths) -> anyhow::Result<Option<String>> {
+    fn read(&self, path: &Path, shared: &SharedPaths) -> Result<Option<String>, ContextError> {
         let bytes = match self {
             Self::Directory(dir) => unless_missing(read_file(dir, path, shared)),
             Self::Archive(file) => read_member(file, &clean(path)),
         };
 
-        let bytes = bytes.with_context(|| format!("failed to read {path:?}"))?;
+        let bytes = bytes.map_err(|cause| ContextError::Read { path: path.to_owned(), cause })?;
         Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
     }
 }

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 
-use anyhow::{Context, anyhow, bail};
+use nova_daemon::error_chain::BoxError;
 use nova_images::store::Image;
 use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
@@ -19,6 +19,7 @@ use crate::builder::Builder;
 use crate::context::{BuildContext, Dockerfile};
 use crate::dockerfile::{IgnoreRules, Template};
 use crate::environment;
+use crate::error::{BuildError, StepError};
 use crate::log::{BuildLog, BuildOutput};
 use crate::secrets::HiddenSecrets;
 
@@ -58,8 +59,8 @@ type BaseImages = BTreeMap<String, BaseImage>;
 
 impl Build {
     /// Reads the Dockerfile and `.dockerignore`. Later changes to them have no effect.
-    pub fn prepare(spec: BuildSpec, shared: &SharedPaths) -> anyhow::Result<Self> {
-        Self::read(spec, shared).map_err(escape)
+    pub fn prepare(spec: BuildSpec, shared: &SharedPaths) -> Result<Self, BuildError> {
+        Self::read(spec, shared).map_err(BuildError::Step)
     }
 
     /// Returns the images that [`Self::run`] resolves. Each is a valid name in a registry.
@@ -68,7 +69,7 @@ impl Build {
     }
 
     /// Keeps these secrets out of the image, as well as the builder's own.
-    pub fn hide(&mut self, secrets: HiddenSecrets) -> anyhow::Result<()> {
+    pub fn hide(&mut self, secrets: HiddenSecrets) -> Result<(), BuildError> {
         self.check_secrets(&secrets)?;
         self.hidden = secrets;
         Ok(())
@@ -77,14 +78,14 @@ impl Build {
     /// Builds the image and adds it to the store, without a name.
     ///
     /// `draft` has the builder's grants, secrets, variables, limits and labels.
-    /// Errors of `resolve` are returned unchanged.
+    /// `resolve` supplies each of the [base images](Self::base_images).
     pub fn run(
         &self,
         node: &LocalNode,
         draft: Draft,
-        resolve: &mut dyn FnMut(&str) -> anyhow::Result<Image>,
+        resolve: &mut dyn FnMut(&str) -> Result<Image, BoxError>,
         output: &mut BuildOutput<'_>,
-    ) -> anyhow::Result<Image> {
+    ) -> Result<Image, BuildError> {
         let home = node.home();
         let mut hidden = self.hidden.clone();
         hidden.add(&draft);
@@ -96,47 +97,47 @@ impl Build {
 
         let mut bases = BaseImages::new();
         for name in self.base_images() {
-            let base = BaseImage::new(&store, &resolve(name)?).with_context(|| format!("cannot build on {name}"))?;
+            let image = resolve(name).map_err(BuildError::Resolve)?;
+            let base =
+                BaseImage::new(&store, &image).map_err(|cause| BuildError::BaseImage { name: name.clone(), cause })?;
             log.say(&format!("Using {name} as {:.12}", base.id))?;
             bases.insert(name.clone(), base);
         }
 
         let builder = Builder::start(node, draft, &self.spec.cache_scope, output.denials, &mut log)?;
-        let archive = self.execute(home, &builder, &bases, &hidden, &mut log).map_err(escape);
+        let archive = self.execute(home, &builder, &bases, &hidden, &mut log).map_err(BuildError::Step);
         let workload = builder.workload.clone();
         drop(builder);
 
         log.say(&output.denials.summarize(&workload))?;
 
-        nova_registry::import_untrusted(&store, archive?).context("failed to import the built image").map_err(escape)
+        let imported = nova_registry::import_untrusted(&store, archive?);
+        imported.map_err(|cause| BuildError::Step(StepError::Import(cause)))
     }
 
-    fn read(mut spec: BuildSpec, shared: &SharedPaths) -> anyhow::Result<Self> {
+    fn read(mut spec: BuildSpec, shared: &SharedPaths) -> Result<Self, StepError> {
         spec.target.take_if(|target| target.is_empty());
         let text = spec.context.read_dockerfile(&spec.dockerfile, shared)?;
         let ignored = spec.context.ignore_rules(&spec.dockerfile, shared)?;
 
-        let invalid = "cannot build the Dockerfile";
-        let dockerfile = Template::parse(&text, &spec.args, &Arch::default().to_string()).context(invalid)?;
-        let base_images = dockerfile.base_images(spec.target.as_deref()).context(invalid)?;
+        let dockerfile =
+            Template::parse(&text, &spec.args, &Arch::default().to_string()).map_err(StepError::Dockerfile)?;
+        let base_images = dockerfile.base_images(spec.target.as_deref()).map_err(StepError::Dockerfile)?;
         for name in &base_images {
-            nova_registry::parse_name(name).context(invalid)?;
+            nova_registry::parse_name(name).map_err(StepError::BaseName)?;
         }
 
         Ok(Self { spec, dockerfile, ignored, base_images, hidden: HiddenSecrets::default() })
     }
 
-    fn check_secrets(&self, hidden: &HiddenSecrets) -> anyhow::Result<()> {
+    fn check_secrets(&self, hidden: &HiddenSecrets) -> Result<(), BuildError> {
         let dockerfile = self.dockerfile.render(&BTreeMap::new());
         let settings = self.spec.args.iter().chain(&self.spec.labels).flat_map(<[_; 2]>::from);
 
         let Some(variable) = settings.chain([&dockerfile]).find_map(|text| hidden.find(text.as_bytes())) else {
             return Ok(());
         };
-        bail!(
-            "the Dockerfile, a build argument or a label contains the value of the secret {variable}, which the image \
-             would keep: remove it, and read the placeholder from {variable}"
-        )
+        Err(BuildError::SecretInInputs { variable: variable.to_owned() })
     }
 
     /// Returns the builder's archive of the image.
@@ -147,7 +148,7 @@ impl Build {
         bases: &BaseImages,
         hidden: &HiddenSecrets,
         log: &mut BuildLog<'_>,
-    ) -> anyhow::Result<File> {
+    ) -> Result<File, StepError> {
         self.upload_setup(home, builder, bases, log)?;
 
         log.say("Copying the build context")?;
@@ -155,13 +156,13 @@ impl Build {
         let copied = builder.upload(CONTEXT_DIR, |output| {
             self.spec.context.pack(home, &self.ignored, &secret_files, &mut hidden.scan(output))
         });
-        copied.context("failed to copy the build context (.dockerignore leaves files out)")?;
+        copied.map_err(StepError::CopyContext)?;
 
-        builder.call("build", self.flags(&builder.workload), &mut io::sink(), log).context("the build failed")?;
+        builder.call("build", self.flags(&builder.workload), &mut io::sink(), log).map_err(StepError::Run)?;
 
         log.say("Saving the image")?;
         let saved = nova_registry::spool(&home.images(), |archive| builder.call("save", Vec::new(), archive, log));
-        saved.context("failed to save the image")
+        saved.map_err(StepError::Save)
     }
 
     /// Sends the Dockerfile, the runtime, and the base images that the cache lacks.
@@ -171,7 +172,7 @@ impl Build {
         builder: &Builder<'_>,
         bases: &BaseImages,
         log: &mut BuildLog<'_>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<(), StepError> {
         let builder_env = builder.query("prepare", log)?;
         let cached_ids = builder.query("list_images", log)?;
         let ids = bases.iter().map(|(name, base)| (name.clone(), base.id.clone())).collect();
@@ -186,7 +187,7 @@ impl Build {
             }
             archive.finish()
         });
-        uploaded.context("failed to copy the base images")
+        uploaded.map_err(StepError::CopyBases)
     }
 
     /// Returns flags for `buildah build`. Each is one word, so no value can become another flag.
@@ -208,9 +209,4 @@ impl Build {
 
         flags
     }
-}
-
-/// Makes an error printable that may quote the context or the builder.
-fn escape(error: anyhow::Error) -> anyhow::Error {
-    anyhow!(nova_registry::describe(&error))
 }

@@ -10,16 +10,17 @@
 
 mod base;
 mod builder;
-mod console;
 mod context;
 pub mod dockerfile;
 mod environment;
+mod error;
 mod job;
 mod log;
 mod secrets;
 
 pub use self::builder::{CACHE_VOLUME_PREFIX, builder_workload, cache_volume};
-pub use self::context::{BuildContext, Dockerfile};
+pub use self::context::{BuildContext, ContextError, Dockerfile};
+pub use self::error::{BuildError, BuilderError, StepError};
 pub use self::job::{Build, BuildSpec};
 pub use self::log::{BuildOutput, DenialFeed, DenialReporter};
 pub use self::secrets::HiddenSecrets;

@@ -1,13 +1,16 @@
 //! The output of a build, without the control sequences with which a step could alter the terminal.
 
 use std::io::{self, Write};
+use std::time::{Duration, Instant};
 
-use anyhow::Context;
 use nova_local_api::Workload;
 
+use crate::error::BuilderError;
+
+/// Time between checks for denials and for cancellation.
+pub(crate) const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Longer lines are split.
 const MAX_LINE_BYTES: usize = 16 * 1024;
-const CANCELLED: &str = "the build was cancelled, because its output is closed";
 
 /// The destination of everything that a build has to say.
 pub struct BuildOutput<'a> {
@@ -35,11 +38,12 @@ pub(crate) struct BuildLog<'a> {
     line: Vec<u8>,
     is_after_return: bool,
     notices: Option<DenialFeed>,
+    last_tick: Instant,
 }
 
 impl<'a> BuildLog<'a> {
     pub(crate) fn new(output: &'a mut dyn Write) -> Self {
-        Self { output, line: Vec::new(), is_after_return: false, notices: None }
+        Self { output, line: Vec::new(), is_after_return: false, notices: None, last_tick: Instant::now() }
     }
 
     /// Makes [`Self::tick`] print denials.
@@ -48,7 +52,7 @@ impl<'a> BuildLog<'a> {
     }
 
     /// Prints a remark on lines of its own.
-    pub(crate) fn say(&mut self, text: &str) -> anyhow::Result<()> {
+    pub(crate) fn say(&mut self, text: &str) -> Result<(), BuilderError> {
         if !self.line.is_empty() {
             self.end_line()?;
         }
@@ -56,7 +60,7 @@ impl<'a> BuildLog<'a> {
         text.lines().try_for_each(|line| self.print(line))
     }
 
-    pub(crate) fn copy(&mut self, data: &[u8]) -> anyhow::Result<()> {
+    pub(crate) fn copy(&mut self, data: &[u8]) -> Result<(), BuilderError> {
         for &byte in data {
             match byte {
                 b'\n' if self.is_after_return => {}
@@ -74,23 +78,28 @@ impl<'a> BuildLog<'a> {
         Ok(())
     }
 
-    /// Prints new denials, and fails if the reader has gone.
-    pub(crate) fn tick(&mut self) -> anyhow::Result<()> {
+    /// Prints new denials, and fails if the reader has gone. Does nothing within [`TICK_INTERVAL`] of the last time.
+    pub(crate) fn tick(&mut self) -> Result<(), BuilderError> {
+        if self.last_tick.elapsed() < TICK_INTERVAL {
+            return Ok(());
+        }
+        self.last_tick = Instant::now();
+
         for notice in self.notices.as_mut().map(|poll| poll()).unwrap_or_default() {
             self.print(&notice)?;
         }
 
-        self.output.flush().context(CANCELLED)
+        self.output.flush().map_err(BuilderError::Cancelled)
     }
 
-    fn end_line(&mut self) -> anyhow::Result<()> {
+    fn end_line(&mut self) -> Result<(), BuilderError> {
         let line = std::mem::take(&mut self.line);
         self.print(&String::from_utf8_lossy(&line))
     }
 
-    fn print(&mut self, line: &str) -> anyhow::Result<()> {
+    fn print(&mut self, line: &str) -> Result<(), BuilderError> {
         let text = strip_controls(line) + "\n";
-        self.output.write_all(text.as_bytes()).context(CANCELLED)
+        self.output.write_all(text.as_bytes()).map_err(BuilderError::Cancelled)
     }
 }
 

@@ -159,7 +159,7 @@ impl BuildArgs {
         }
 
         ensure!(self.file.is_none(), "standard input is not a tar archive, so it is the Dockerfile: remove --file");
-        let empty = spool(&home.images(), |_| Ok(()))?;
+        let empty = spool(&home.images(), |_| io::Result::Ok(()))?;
         Ok((BuildContext::Archive(empty), Dockerfile::Inline(shares::read_text(input)?)))
     }
 

@@ -39,15 +39,15 @@ pub(crate) struct KillArgs {
 }
 
 pub(crate) fn stop(home: &Home, names: &[String]) -> anyhow::Result<()> {
-    for_each_name(home, names, |workload| node::local(home).stop(workload))
+    for_each_name(home, names, |workload| Ok(node::local(home).stop(workload)?))
 }
 
 pub(crate) fn start(home: &Home, names: &[String]) -> anyhow::Result<()> {
-    for_each_name(home, names, |workload| node::local(home).start(workload))
+    for_each_name(home, names, |workload| Ok(node::local(home).start(workload)?))
 }
 
 pub(crate) fn restart(home: &Home, names: &[String]) -> anyhow::Result<()> {
-    for_each_name(home, names, |workload| node::local(home).restart(workload))
+    for_each_name(home, names, |workload| Ok(node::local(home).restart(workload)?))
 }
 
 pub(crate) fn kill(home: &Home, args: &KillArgs) -> anyhow::Result<()> {

@@ -6,7 +6,7 @@ use anyhow::ensure;
 use nova_agent::guest::Accel;
 use nova_local::home::Home;
 use nova_local_api::{ExposedPort, LabelSelector, Labels, PublishedPort, State, Workload, WorkloadInfo};
-use nova_local_client::out_of_memory;
+use nova_local_client::OutOfMemoryError;
 use serde::Serialize;
 
 use crate::{node, output, repo};
@@ -112,7 +112,7 @@ pub(crate) fn run(home: &Home, args: &PsArgs) -> anyhow::Result<()> {
             (_, Some(error)) | (State::Failed { error } | State::Exited { error: Some(error), .. }, _) => {
                 output::say(&format!("{name}: {error}"))?;
             }
-            _ if *is_oom_killed => output::say(&out_of_memory(workload))?,
+            _ if *is_oom_killed => output::say(&OutOfMemoryError::new(workload).to_string())?,
             _ if *is_timed_out => output::say(&output::timed_out(workload))?,
             _ => {}
         }

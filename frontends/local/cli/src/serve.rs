@@ -99,7 +99,7 @@ pub(crate) fn run(home: &Home, args: &ServeArgs) -> anyhow::Result<()> {
         output::print(&format!("export DOCKER_HOST={} DOCKER_BUILDKIT=0\n", shlex::try_quote(&address)?))?;
     }
 
-    listener.run()
+    Ok(listener.run()?)
 }
 
 fn print_note(message: &str) {

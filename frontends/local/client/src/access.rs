@@ -1,15 +1,15 @@
 //! Gives a workload the grants, presets and secrets that the user has asked for.
 
-use anyhow::{Context, bail, ensure};
-use nova_local::grant;
-use nova_local::rules::{check, plan};
+use nova_local::grant::{self, GrantError};
+use nova_local::rules::{RuleError, check, plan};
+use nova_local::secret::SecretError;
 use nova_local::shares::SharedPaths;
 use nova_local_api::{Destination, Grant, Scheme, Secret, Workload};
 
-use crate::grant::parse_allow;
+use crate::grant::{AllowError, parse_allow};
 use crate::note::Note;
-use crate::preset::Preset;
-use crate::secret;
+use crate::preset::{Preset, PresetError};
+use crate::secret::{self, SecretFlagError};
 
 /// The access that flags or a Compose file ask for, as the user wrote it.
 ///
@@ -29,6 +29,36 @@ pub struct AccessRequest {
 /// Secret values by credential name.
 pub type SecretValues = Vec<(String, zeroize::Zeroizing<Vec<u8>>)>;
 
+/// A grant, preset or secret that a workload cannot have.
+#[derive(Debug, thiserror::Error)]
+pub enum AccessError {
+    #[error("cannot use the preset {preset}: {cause}")]
+    PresetSecret { preset: String, cause: Box<AccessError> },
+    #[error(
+        "invalid {setting} {variable}: the variable is already set; remove it from {env}, or list its hosts together"
+    )]
+    VariableInUse { setting: &'static str, variable: String, env: &'static str },
+    #[error("invalid {setting} {variable}: it has the same placeholder as {other}; rename one")]
+    SamePlaceholder { setting: &'static str, variable: String, other: String },
+    #[error(
+        "invalid {setting} {variable}: no {allow} names https://{host}, and a wildcard carries no secret; check the \
+         spelling of both, or add {allow} https://{host} to allow every request to it"
+    )]
+    NoGrant { setting: &'static str, variable: String, allow: &'static str, host: String },
+    #[error(transparent)]
+    Allow(#[from] AllowError),
+    #[error(transparent)]
+    Preset(#[from] PresetError),
+    #[error(transparent)]
+    Secret(#[from] SecretFlagError),
+    #[error(transparent)]
+    SecretFile(#[from] SecretError),
+    #[error(transparent)]
+    Grant(#[from] GrantError),
+    #[error(transparent)]
+    Rule(#[from] RuleError),
+}
+
 /// The names by which the user knows a workload's settings: its flags, or its Compose keys.
 struct SettingNames {
     allow: &'static str,
@@ -43,7 +73,7 @@ impl AccessRequest {
         workload: &mut Workload,
         shared: &SharedPaths,
         on_note: &dyn Fn(Note<'_>),
-    ) -> anyhow::Result<SecretValues> {
+    ) -> Result<SecretValues, AccessError> {
         for text in &self.allow {
             workload.grants.push(parse_allow("--allow", text)?);
         }
@@ -68,7 +98,12 @@ impl AccessRequest {
         }
         for preset in &presets {
             let added = add_preset_secrets(workload, preset, shared);
-            values.extend(added.with_context(|| format!("cannot use the preset {}", preset.name))?);
+            values.extend(
+                added.map_err(|cause| AccessError::PresetSecret {
+                    preset: preset.name.clone(),
+                    cause: Box::new(cause),
+                })?,
+            );
         }
 
         nova_local::secret::configure_git(workload);
@@ -92,7 +127,11 @@ fn is_external_url(grant: &Grant) -> bool {
 }
 
 /// Adds the secrets of `preset` that the user has not replaced. They imply no grants.
-fn add_preset_secrets(workload: &mut Workload, preset: &Preset, shared: &SharedPaths) -> anyhow::Result<SecretValues> {
+fn add_preset_secrets(
+    workload: &mut Workload,
+    preset: &Preset,
+    shared: &SharedPaths,
+) -> Result<SecretValues, AccessError> {
     let missing: Vec<_> = preset.secrets.iter().filter(|flag| !secret::is_replaced(flag, &workload.secrets)).collect();
 
     let mut values = SecretValues::new();
@@ -110,17 +149,20 @@ fn add_secret(
     secret: Secret,
     implies_grants: bool,
     on_note: &dyn Fn(Note<'_>),
-) -> anyhow::Result<()> {
+) -> Result<(), AccessError> {
     let SettingNames { allow, secret: setting, env } = SettingNames::new(workload);
     let variable = &secret.variable;
     let previous = workload.guest.env.insert(variable.clone(), nova_local::secret::placeholder(&secret));
-    ensure!(
-        previous.is_none(),
-        "invalid {setting} {variable}: the variable is already set; remove it from {env}, or list its hosts together"
-    );
+    if previous.is_some() {
+        return Err(AccessError::VariableInUse { setting, variable: variable.clone(), env });
+    }
 
     if let Some(other) = workload.secrets.iter().find(|other| other.placeholder_name() == secret.placeholder_name()) {
-        bail!("invalid {setting} {variable}: it has the same placeholder as {}; rename one", other.variable);
+        return Err(AccessError::SamePlaceholder {
+            setting,
+            variable: variable.clone(),
+            other: other.variable.clone(),
+        });
     }
 
     for host in &secret.hosts {
@@ -128,11 +170,10 @@ fn add_secret(
             // An implied grant would have neither the limits nor the addresses of a wildcard for the host's domain.
             let mut covering = workload.grants.iter().filter(|grant| grant.to.includes(host));
             let has_settings = covering.any(|grant| grant.intercepts() || !grant.addresses.is_empty());
-            ensure!(
-                implies_grants && !has_settings,
-                "invalid {setting} {variable}: no {allow} names https://{host}, and a wildcard carries no secret; \
-                 check the spelling of both, or add {allow} https://{host} to allow every request to it"
-            );
+            let may_imply = implies_grants && !has_settings;
+            if !may_imply {
+                return Err(AccessError::NoGrant { setting, variable: variable.clone(), allow, host: host.clone() });
+            }
 
             on_note(Note::ImpliedGrant { setting, host });
             workload.grants.push(grant::parse(&format!("https://{host}"))?);

@@ -1,21 +1,27 @@
 //! Checks that this host can run a draft, and has the node create it.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::Path;
+use std::str::Utf8Error;
 
-use anyhow::Context;
 use nova_images::store::Image;
 use nova_local::client::{Connection, Reply};
-use nova_local::host::{self, MicrovmTools};
-use nova_local::{compat, shares, volume};
+use nova_local::home::StateError;
+use nova_local::host::{self, HostError, MicrovmTools};
+use nova_local::volume::{self, VolumeError};
+use nova_local::{compat, shares};
 use nova_local_api::{Create, Workload};
 use nova_model::spec::MountSpec;
 use nova_proto::spec::Runtime;
+use nova_registry::PullError;
 
 use crate::draft::Draft;
+use crate::emulation::{self, EmulationError};
+use crate::limits::{self, LimitError};
 use crate::node::LocalNode;
-use crate::validate::validate;
-use crate::{emulation, exposure, limits, network};
+use crate::validate::{InvalidWorkloadError, validate};
+use crate::{exposure, network};
 
 /// A workload that the node removes if this is dropped before its start, as when the user presses Ctrl-C.
 pub struct NewWorkload {
@@ -24,8 +30,35 @@ pub struct NewWorkload {
     _connection: Connection,
 }
 
+/// A failure to create a workload on this host.
+#[derive(Debug, thiserror::Error)]
+pub enum CreateError {
+    #[error("cannot run microVMs (--isolation container is a weaker alternative): {cause}")]
+    NoMicrovms { cause: HostError },
+    #[error("cannot run {image}: {cause}")]
+    Image { image: String, cause: InvalidWorkloadError },
+    #[error("cannot share {path}: {cause}")]
+    Share { path: String, cause: io::Error },
+    #[error(transparent)]
+    Host(#[from] HostError),
+    #[error(transparent)]
+    Limit(#[from] LimitError),
+    #[error(transparent)]
+    Emulation(#[from] EmulationError),
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
+    #[error(transparent)]
+    Pull(#[from] PullError),
+    #[error(transparent)]
+    SecretNotUtf8(#[from] Utf8Error),
+    #[error(transparent)]
+    State(#[from] StateError),
+    #[error(transparent)]
+    Node(#[from] nova_local_api::Error),
+}
+
 /// Pulls the image, and has the node create the workload.
-pub fn create(node: &LocalNode, draft: Draft) -> anyhow::Result<NewWorkload> {
+pub fn create(node: &LocalNode, draft: Draft) -> Result<NewWorkload, CreateError> {
     let Draft { mut workload, secrets, ownership, shared, pull } = draft;
 
     check_tools(&workload)?;
@@ -54,16 +87,17 @@ pub fn create(node: &LocalNode, draft: Draft) -> anyhow::Result<NewWorkload> {
 }
 
 /// Fails if this host lacks the programs, the limits or the virtualization that the workload needs.
-pub fn check_host(node: &LocalNode, workload: &Workload) -> anyhow::Result<()> {
+pub fn check_host(node: &LocalNode, workload: &Workload) -> Result<(), CreateError> {
     check_tools(workload)?;
     limits::check(node, workload)?;
-    emulation::check(node, workload)
+    emulation::check(node, workload)?;
+    Ok(())
 }
 
 /// Fails if the host lacks a program that the workload needs.
-pub fn check_tools(workload: &Workload) -> anyhow::Result<()> {
+pub fn check_tools(workload: &Workload) -> Result<(), CreateError> {
     if workload.runtime() != Runtime::Container {
-        MicrovmTools::find().context("cannot run microVMs (--isolation container is a weaker alternative)")?;
+        MicrovmTools::find().map_err(|cause| CreateError::NoMicrovms { cause })?;
         if workload.guest.mounts.iter().any(|mount| mount.workspace || mount.shared || mount.shared_path().is_some()) {
             host::require("virtiofsd")?;
         }
@@ -73,16 +107,16 @@ pub fn check_tools(workload: &Workload) -> anyhow::Result<()> {
 }
 
 /// Adds the image's `EXPOSE` ports and `VOLUME` mounts. A second call changes nothing.
-pub fn apply_image(node: &LocalNode, workload: &mut Workload, image: &Image) -> anyhow::Result<()> {
+pub fn apply_image(node: &LocalNode, workload: &mut Workload, image: &Image) -> Result<(), CreateError> {
     node.forward(compat::apply_image(workload, image));
-    validate(workload).with_context(|| format!("cannot run {}", workload.image_name))
+    validate(workload).map_err(|cause| CreateError::Image { image: workload.image_name.clone(), cause })
 }
 
 /// Creates missing host directories as Docker does, with the user's umask. They are not resolved again, since the user
 /// may have approved them.
-pub fn create_host_paths(mounts: &[MountSpec]) -> anyhow::Result<()> {
+pub fn create_host_paths(mounts: &[MountSpec]) -> Result<(), CreateError> {
     for path in mounts.iter().filter_map(MountSpec::shared_path) {
-        shares::create_missing(Path::new(path)).with_context(|| format!("cannot share {path}"))?;
+        shares::create_missing(Path::new(path)).map_err(|cause| CreateError::Share { path: path.to_owned(), cause })?;
     }
 
     Ok(())

@@ -1,20 +1,20 @@
 //! Completes and validates a workload, without changing anything on the host.
 
 use std::os::unix::fs::FileTypeExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::str::Utf8Error;
 
-use anyhow::{Context, ensure};
-use nova_local::compat::{self, Refusal};
-use nova_local::shares::SharedPaths;
+use nova_local::compat::{self, CheckError, Refusal};
+use nova_local::shares::{ShareError, SharedPaths};
 use nova_local::volume;
 use nova_local_api::{Ownership, POD_UID_BYTES, Workload};
 use nova_proto::spec::Runtime;
 use nova_registry::PullPolicy;
 
-use crate::access::{AccessRequest, SecretValues};
+use crate::access::{AccessError, AccessRequest, SecretValues};
 use crate::emulation;
 use crate::node::LocalNode;
-use crate::validate::validate;
+use crate::validate::{InvalidWorkloadError, validate};
 
 /// Length from which a secret's value cannot occur in other text by chance.
 pub const MIN_DISTINCT_SECRET_LEN: usize = 8;
@@ -34,6 +34,34 @@ pub struct Draft {
     pub pull: PullPolicy,
 }
 
+/// Settings that do not make a valid workload.
+#[derive(Debug, thiserror::Error)]
+pub enum DraftError {
+    #[error("--rm conflicts with --restart: remove one of them")]
+    RemoveAndRestart,
+    #[error("{0}")]
+    Random(getrandom::Error),
+    #[error(
+        "the environment or command contains the value of the secret {variable}: remove it, and let the app read the \
+         placeholder from {variable}"
+    )]
+    SecretInSettings { variable: String },
+    #[error("cannot share {path}: {}", Refusal::Socket)]
+    Socket { path: String },
+    #[error("{path} is not UTF-8: rename it")]
+    PathNotUtf8 { path: PathBuf },
+    #[error(transparent)]
+    Refused(#[from] CheckError),
+    #[error(transparent)]
+    Share(#[from] ShareError),
+    #[error(transparent)]
+    Access(#[from] AccessError),
+    #[error(transparent)]
+    Invalid(#[from] InvalidWorkloadError),
+    #[error(transparent)]
+    SecretNotUtf8(#[from] Utf8Error),
+}
+
 impl Draft {
     /// Completes a workload from flags or from a Compose file: names it, resolves its mounts and adds its rules.
     pub fn new(
@@ -41,13 +69,15 @@ impl Draft {
         mut workload: Workload,
         access: &AccessRequest,
         shared: SharedPaths,
-    ) -> anyhow::Result<Self> {
+    ) -> Result<Self, DraftError> {
         workload.guest.restart.take_if(|policy| policy == "no");
         let restarts = workload.guest.restart.is_some();
-        ensure!(!workload.auto_remove || !restarts, "--rm conflicts with --restart: remove one of them");
+        if workload.auto_remove && restarts {
+            return Err(DraftError::RemoveAndRestart);
+        }
 
         let mut id = [0; POD_UID_BYTES];
-        getrandom::fill(&mut id).map_err(anyhow::Error::msg)?;
+        getrandom::fill(&mut id).map_err(DraftError::Random)?;
         workload.pod_uid = hex::encode(id);
         if workload.name.is_empty() {
             workload.name = default_name(&workload.image_name, &workload.pod_uid);
@@ -81,7 +111,7 @@ impl Draft {
     }
 
     /// Fails if the app would receive the value of one of its secrets.
-    fn check_secrets(&self) -> anyhow::Result<()> {
+    fn check_secrets(&self) -> Result<(), DraftError> {
         let guest = &self.workload.guest;
         let health_test = guest.healthcheck.iter().flat_map(|check| &check.test);
         let words = guest.command.iter().chain(guest.entrypoint.iter().flatten()).chain(health_test);
@@ -90,12 +120,9 @@ impl Draft {
 
         for (secret, (_, value)) in self.workload.secrets.iter().zip(&self.secrets) {
             let value = str::from_utf8(value)?;
-            ensure!(
-                value.len() < MIN_DISTINCT_SECRET_LEN || !texts.iter().any(|text| text.contains(value)),
-                "the environment or command contains the value of the secret {0}: remove it, and let the app read the \
-                 placeholder from {0}",
-                secret.variable
-            );
+            if value.len() >= MIN_DISTINCT_SECRET_LEN && texts.iter().any(|text| text.contains(value)) {
+                return Err(DraftError::SecretInSettings { variable: secret.variable.clone() });
+            }
         }
 
         Ok(())
@@ -111,15 +138,15 @@ fn default_name(image: &str, pod_uid: &str) -> String {
     format!("{base}-{}", &pod_uid[..8])
 }
 
-fn refuse_socket(path: &str) -> anyhow::Result<()> {
+fn refuse_socket(path: &str) -> Result<(), DraftError> {
     if std::fs::metadata(path).is_ok_and(|metadata| metadata.file_type().is_socket()) {
-        return Err(Refusal::Socket).context(format!("cannot share {path}"));
+        return Err(DraftError::Socket { path: path.to_owned() });
     }
     Ok(())
 }
 
-fn to_utf8(path: &Path) -> anyhow::Result<String> {
-    path.to_str().map(str::to_owned).with_context(|| format!("{} is not UTF-8: rename it", path.display()))
+fn to_utf8(path: &Path) -> Result<String, DraftError> {
+    path.to_str().map(str::to_owned).ok_or_else(|| DraftError::PathNotUtf8 { path: path.to_owned() })
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::geteuid;
 use nova_launcher::is_rootless;
+use nova_local::home::StateError;
 use nova_local::{records, secret};
 use nova_local_api::Workload;
 use nova_proto::spec::Runtime;
@@ -18,7 +19,7 @@ use crate::note::Note;
 const MAX_ENTRIES: usize = 10_000;
 
 /// Warns about the secrets, sockets and setuid programs that the shares of `workload` expose.
-pub fn warn(node: &LocalNode, workload: &Workload) -> anyhow::Result<()> {
+pub fn warn(node: &LocalNode, workload: &Workload) -> Result<(), StateError> {
     let has_shares = workload.guest.mounts.iter().any(|mount| mount.host_path.is_some());
     if has_shares || secret::files(workload).next().is_some() {
         for other in records::list(node.home())? {

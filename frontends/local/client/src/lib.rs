@@ -4,7 +4,8 @@
 //! settings + AccessRequest --> Draft --create--> NewWorkload --LocalNode::boot--> running workload
 //! ```
 //!
-//! Nothing here prints. Warnings and progress go to the [`Callbacks`] of a [`LocalNode`].
+//! Nothing here prints. Warnings and progress go to the [`Callbacks`] of a [`LocalNode`]. As in [`nova_local`], an
+//! error's message includes its cause.
 
 mod access;
 mod create;
@@ -14,6 +15,7 @@ pub mod exposure;
 mod grant;
 mod lifecycle;
 pub mod limits;
+mod memory;
 pub mod network;
 mod node;
 mod note;
@@ -23,13 +25,14 @@ pub mod secret;
 mod validate;
 pub mod values;
 
-pub use self::access::{AccessRequest, SecretValues};
-pub use self::create::{NewWorkload, apply_image, check_host, check_tools, create, create_host_paths};
-pub use self::draft::{Draft, MIN_DISTINCT_SECRET_LEN};
-pub use self::grant::{GRANT_EXAMPLES, parse_allow, parse_grant, parse_ignored_host};
-pub use self::lifecycle::{check_boot, out_of_memory};
+pub use self::access::{AccessError, AccessRequest, SecretValues};
+pub use self::create::{CreateError, NewWorkload, apply_image, check_host, check_tools, create, create_host_paths};
+pub use self::draft::{Draft, DraftError, MIN_DISTINCT_SECRET_LEN};
+pub use self::grant::{AllowError, GRANT_EXAMPLES, ParseGrantError, parse_allow, parse_grant, parse_ignored_host};
+pub use self::lifecycle::{LifecycleError, check_boot};
+pub use self::memory::OutOfMemoryError;
 pub use self::node::{Callbacks, LocalNode};
 pub use self::note::Note;
 pub use self::parallel::in_parallel;
-pub use self::preset::Preset;
-pub use self::validate::validate;
+pub use self::preset::{Preset, PresetError};
+pub use self::validate::{InvalidWorkloadError, validate};

@@ -1,20 +1,43 @@
 //! Starts, stops, inspects and removes workloads.
 
-use anyhow::{Context, bail};
+use nova_local::home::StateError;
 use nova_local::{disk, offline, records};
 use nova_local_api::{
     Error, ErrorCode, Inspect, LabelSelector, List, Remove, Restart, Start, State, Stop, Wait, WaitCondition, Workload,
     WorkloadInfo, WorkloadStatus,
 };
-use nova_proto::spec::Runtime;
 
+use crate::emulation::{self, EmulationError};
+use crate::limits::{self, LimitError};
 use crate::node::LocalNode;
 use crate::parallel::in_parallel;
-use crate::{emulation, limits};
+
+/// A failure to inspect, start, stop or remove a workload.
+#[derive(Debug, thiserror::Error)]
+pub enum LifecycleError {
+    #[error("failed to start {name}: {cause}")]
+    Start { name: String, cause: Error },
+    #[error("failed to start {name}: {error}")]
+    Boot { name: String, error: String },
+    #[error("{name} was stopped")]
+    Stopped { name: String },
+    #[error("failed to stop {name}: {cause}")]
+    Stop { name: String, cause: Error },
+    #[error("failed to remove {name}: {error}")]
+    Remove { name: String, error: Error },
+    #[error(transparent)]
+    Emulation(#[from] EmulationError),
+    #[error(transparent)]
+    Limit(#[from] LimitError),
+    #[error(transparent)]
+    State(#[from] StateError),
+    #[error(transparent)]
+    Node(#[from] Error),
+}
 
 impl LocalNode {
     /// Returns the selected workloads, oldest first. It does not start a node that the user has stopped.
-    pub fn list(&self, labels: &LabelSelector) -> anyhow::Result<Vec<WorkloadInfo>> {
+    pub fn list(&self, labels: &LabelSelector) -> Result<Vec<WorkloadInfo>, LifecycleError> {
         match self.client().call_unless_stopped(List { labels: labels.clone() }) {
             Ok(Some(workloads)) => return Ok(workloads),
             Ok(None) => {}
@@ -30,41 +53,41 @@ impl LocalNode {
     }
 
     /// Returns the status of a workload, which counts as stopped once it has been removed.
-    pub fn status(&self, workload: &Workload) -> anyhow::Result<WorkloadStatus> {
+    pub fn status(&self, workload: &Workload) -> Result<WorkloadStatus, LifecycleError> {
         let inspected = self.client().call_unless_stopped(Inspect { id: workload.pod_uid.clone() });
         self.status_or_fallback(workload, inspected.map(|info| info.map(|info| info.status)))
     }
 
     /// Waits for a condition, or until the workload is removed or the node is stopped.
-    pub fn wait_until(&self, workload: &Workload, until: WaitCondition) -> anyhow::Result<WorkloadStatus> {
+    pub fn wait_until(&self, workload: &Workload, until: WaitCondition) -> Result<WorkloadStatus, LifecycleError> {
         let waited = self.client().call_unless_stopped(Wait { id: workload.pod_uid.clone(), until, generation: None });
         self.status_or_fallback(workload, waited)
     }
 
     /// Waits until the boot `generation` has finished, or until another command has restarted the workload.
-    pub fn wait_for_exit(&self, workload: &Workload, generation: u64) -> anyhow::Result<WorkloadStatus> {
+    pub fn wait_for_exit(&self, workload: &Workload, generation: u64) -> Result<WorkloadStatus, LifecycleError> {
         let wait = Wait { id: workload.pod_uid.clone(), until: WaitCondition::Finished, generation: Some(generation) };
         self.status_or_fallback(workload, self.client().call_unless_stopped(wait))
     }
 
     /// Returns whether the workload is running or about to run.
-    pub fn is_active(&self, workload: &Workload) -> anyhow::Result<bool> {
+    pub fn is_active(&self, workload: &Workload) -> Result<bool, LifecycleError> {
         Ok(self.status(workload)?.state.is_active())
     }
 
     /// Sends a workload its stop signal, and waits until it has exited.
-    pub fn stop(&self, workload: &Workload) -> anyhow::Result<()> {
+    pub fn stop(&self, workload: &Workload) -> Result<(), LifecycleError> {
         let stopped = self.client().call(Stop { id: workload.pod_uid.clone() });
-        stopped.with_context(|| format!("failed to stop {}", workload.name))
+        stopped.map_err(|cause| LifecycleError::Stop { name: workload.name.clone(), cause })
     }
 
     /// Sends each workload its stop signal, and waits until all have exited.
-    pub fn stop_all(&self, workloads: &[Workload]) -> anyhow::Result<()> {
+    pub fn stop_all(&self, workloads: &[Workload]) -> Result<(), LifecycleError> {
         in_parallel(workloads, |workload| self.stop(workload)).into_iter().collect()
     }
 
     /// Boots a workload unless it is active, and waits until its app has started.
-    pub fn start(&self, workload: &Workload) -> anyhow::Result<()> {
+    pub fn start(&self, workload: &Workload) -> Result<(), LifecycleError> {
         let status = self.prepare_start(workload)?;
         if !status.state.is_active() {
             self.boot(workload, status.generation)?;
@@ -74,7 +97,7 @@ impl LocalNode {
     }
 
     /// Starts the node, and returns the workload's status. Fails if it is inactive and this host cannot boot it.
-    pub fn prepare_start(&self, workload: &Workload) -> anyhow::Result<WorkloadStatus> {
+    pub fn prepare_start(&self, workload: &Workload) -> Result<WorkloadStatus, LifecycleError> {
         let status = self.client().call(Inspect { id: workload.pod_uid.clone() })?.status;
         if !status.state.is_active() {
             emulation::check(self, workload)?;
@@ -85,17 +108,17 @@ impl LocalNode {
     }
 
     /// Begins the boot that follows `generation`, which is 0 for a new workload.
-    pub fn boot(&self, workload: &Workload, generation: u64) -> anyhow::Result<()> {
+    pub fn boot(&self, workload: &Workload, generation: u64) -> Result<(), LifecycleError> {
         self.call_start(workload, Start { id: workload.pod_uid.clone(), generation: Some(generation), attach: false })
     }
 
     /// Like [`Self::boot`], but the command waits for the caller to attach.
-    pub fn boot_attached(&self, workload: &Workload, generation: u64) -> anyhow::Result<()> {
+    pub fn boot_attached(&self, workload: &Workload, generation: u64) -> Result<(), LifecycleError> {
         self.call_start(workload, Start { id: workload.pod_uid.clone(), generation: Some(generation), attach: true })
     }
 
     /// Stops a workload, boots it again, and waits until its app has started.
-    pub fn restart(&self, workload: &Workload) -> anyhow::Result<()> {
+    pub fn restart(&self, workload: &Workload) -> Result<(), LifecycleError> {
         emulation::check(self, workload)?;
         limits::check(self, workload)?;
 
@@ -103,17 +126,17 @@ impl LocalNode {
         let status = client.call(Inspect { id: workload.pod_uid.clone() })?.status;
 
         let restarted = client.call(Restart { id: workload.pod_uid.clone(), generation: Some(status.generation) });
-        self.forward(restarted.with_context(|| format!("failed to start {}", workload.name))?);
+        self.forward(restarted.map_err(|cause| LifecycleError::Start { name: workload.name.clone(), cause })?);
         self.wait_until_started(workload)
     }
 
     /// Kills and removes a workload. Its anonymous volumes are kept unless `volumes` or `--rm` is set.
-    pub fn remove(&self, workload: &Workload, volumes: bool) -> anyhow::Result<()> {
+    pub fn remove(&self, workload: &Workload, volumes: bool) -> Result<(), LifecycleError> {
         self.call_remove(workload, Remove { id: workload.pod_uid.clone(), force: true, volumes, discard: false })
     }
 
     /// Waits until a `--rm` workload that has exited is gone, unless it was restarted or has unfetched work.
-    pub fn finish_auto_removal(&self, workload: &Workload) -> anyhow::Result<()> {
+    pub fn finish_auto_removal(&self, workload: &Workload) -> Result<(), LifecycleError> {
         self.call_remove(workload, Remove { id: workload.pod_uid.clone(), force: false, volumes: true, discard: false })
     }
 
@@ -126,7 +149,7 @@ impl LocalNode {
         &self,
         workload: &Workload,
         response: Result<Option<WorkloadStatus>, Error>,
-    ) -> anyhow::Result<WorkloadStatus> {
+    ) -> Result<WorkloadStatus, LifecycleError> {
         match response {
             Ok(Some(status)) => Ok(status),
             Ok(None) => Ok(offline::status(self.home(), workload)),
@@ -137,49 +160,37 @@ impl LocalNode {
         }
     }
 
-    fn call_start(&self, workload: &Workload, call: Start) -> anyhow::Result<()> {
+    fn call_start(&self, workload: &Workload, call: Start) -> Result<(), LifecycleError> {
         let started = self.client().call(call);
-        self.forward(started.with_context(|| format!("failed to start {}", workload.name))?);
+        self.forward(started.map_err(|cause| LifecycleError::Start { name: workload.name.clone(), cause })?);
         Ok(())
     }
 
-    fn wait_until_started(&self, workload: &Workload) -> anyhow::Result<()> {
+    fn wait_until_started(&self, workload: &Workload) -> Result<(), LifecycleError> {
         check_boot(workload, &self.wait_until(workload, WaitCondition::Started)?)
     }
 
-    fn call_remove(&self, workload: &Workload, call: Remove) -> anyhow::Result<()> {
+    fn call_remove(&self, workload: &Workload, call: Remove) -> Result<(), LifecycleError> {
         match self.client().call_unless_stopped(call) {
             Ok(notes) => self.forward(notes.unwrap_or_default()),
             Err(error) if matches!(error.code, ErrorCode::NotFound | ErrorCode::FailedPrecondition) => {}
-            Err(error) => bail!("failed to remove {}: {error}", workload.name),
+            Err(error) => return Err(LifecycleError::Remove { name: workload.name.clone(), error }),
         }
         Ok(())
     }
 }
 
 /// Fails if `status` shows that a started workload has not come up, and will not.
-pub fn check_boot(workload: &Workload, status: &WorkloadStatus) -> anyhow::Result<()> {
+pub fn check_boot(workload: &Workload, status: &WorkloadStatus) -> Result<(), LifecycleError> {
     let name = &workload.name;
     match (&status.state, &status.problem) {
-        (State::Failed { error }, _) | (_, Some(error)) => bail!("failed to start {name}: {error}"),
-        (State::Exited { error: Some(error), .. }, _) if !status.has_started => {
-            bail!("failed to start {name}: {error}")
+        (State::Failed { error }, _) | (_, Some(error)) => {
+            Err(LifecycleError::Boot { name: name.clone(), error: error.clone() })
         }
-        (State::Created | State::Stopped, _) => bail!("{name} was stopped"),
+        (State::Exited { error: Some(error), .. }, _) if !status.has_started => {
+            Err(LifecycleError::Boot { name: name.clone(), error: error.clone() })
+        }
+        (State::Created | State::Stopped, _) => Err(LifecycleError::Stopped { name: name.clone() }),
         _ => Ok(()),
     }
-}
-
-/// Explains that the kernel has killed a process of `workload` for lack of memory.
-pub fn out_of_memory(workload: &Workload) -> String {
-    let name = &workload.name;
-    let setting = if workload.project.is_some() { "mem_limit" } else { "`nova run --memory`" };
-    let limit = match workload.guest.memory_mib {
-        Some(mib) => format!("its limit of {mib} MiB"),
-        None if workload.runtime() == Runtime::Container => {
-            return format!("a process of {name} was killed because the host ran out of memory: stop other programs");
-        }
-        None => "the default limit".to_owned(),
-    };
-    format!("{name} ran out of memory, so a process was killed: raise {limit} with {setting}")
 }

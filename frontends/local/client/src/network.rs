@@ -2,8 +2,7 @@
 
 use std::net::Ipv4Addr;
 
-use anyhow::Context;
-use nova_local::home::Home;
+use nova_local::home::{Home, StateError};
 use nova_local::network::{NetworkSettings, Proxy};
 use nova_local_api::{Destination, Grant, HTTP_PORT, HTTPS_PORT, Workload};
 
@@ -21,9 +20,14 @@ pub struct KnownProxies {
     pub is_in_use: bool,
 }
 
+/// A failure of getifaddrs(3).
+#[derive(Debug, thiserror::Error)]
+#[error("failed to list this machine's addresses: {0}")]
+pub struct InterfacesError(nix::Error);
+
 impl KnownProxies {
     /// Collects the proxies.
-    pub fn load(home: &Home, workload: Option<&Workload>) -> anyhow::Result<Self> {
+    pub fn load(home: &Home, workload: Option<&Workload>) -> Result<Self, StateError> {
         let names = APP_VARIABLES.into_iter().flat_map(|name| [name.to_owned(), name.to_ascii_lowercase()]);
         let mut proxies = Vec::from_iter(NetworkSettings::load(home)?.proxy);
         let is_in_use = !proxies.is_empty();
@@ -55,7 +59,7 @@ fn parse_any_scheme(url: &str) -> Option<Proxy> {
 }
 
 /// Warns about the proxy settings that will not work as the user expects for a new workload.
-pub fn warn(node: &LocalNode, workload: &Workload) -> anyhow::Result<()> {
+pub fn warn(node: &LocalNode, workload: &Workload) -> Result<(), StateError> {
     let active = NetworkSettings::load(node.home())?;
     match NetworkSettings::from_env().map(|wanted| wanted.difference(&active)) {
         Ok(None) => {}
@@ -83,7 +87,7 @@ fn external_proxy_variable(workload: &Workload) -> Option<&str> {
 }
 
 /// Warns about the `grants` of `workload` that a proxy makes useless or dangerous.
-pub fn warn_about_grants(node: &LocalNode, workload: &Workload, grants: &[Grant]) -> anyhow::Result<()> {
+pub fn warn_about_grants(node: &LocalNode, workload: &Workload, grants: &[Grant]) -> Result<(), StateError> {
     let settings = NetworkSettings::load(node.home())?;
     let proxies = KnownProxies::load(node.home(), Some(workload))?;
 
@@ -99,8 +103,8 @@ pub fn warn_about_grants(node: &LocalNode, workload: &Workload, grants: &[Grant]
 }
 
 /// Returns whether an interface of this machine has `address`.
-pub fn is_own_address(address: Ipv4Addr) -> anyhow::Result<bool> {
-    let interfaces = nix::ifaddrs::getifaddrs().context("failed to list this machine's addresses")?;
+pub fn is_own_address(address: Ipv4Addr) -> Result<bool, InterfacesError> {
+    let interfaces = nix::ifaddrs::getifaddrs().map_err(InterfacesError)?;
     let mut addresses = interfaces.filter_map(|interface| Some(interface.address?.as_sockaddr_in()?.ip()));
     Ok(address.is_loopback() || addresses.any(|own| own == address))
 }

@@ -4,9 +4,8 @@ use std::error::Error;
 use std::fmt;
 use std::path::Path;
 
-use nova_daemon::error_chain::format_error_chain;
 use nova_daemon::terminal::escape;
-use nova_local::network::TRUST_VARIABLE;
+use nova_local::network::{NetworkError, TRUST_VARIABLE};
 use nova_local_api::Grant;
 
 /// A warning or a remark. Each `name` is that of a workload.
@@ -29,7 +28,7 @@ pub enum Note<'a> {
     /// A proxy variable differs from the node's.
     ProxyChanged { variable: &'a str },
     /// The proxy variables of this process are invalid.
-    InvalidProxy(&'a dyn Error),
+    InvalidProxy(&'a NetworkError),
     /// A variable sends the app's calls to an external proxy.
     AppProxy { name: &'a str, variable: &'a str },
     /// A grant to every host has no effect behind the node's proxy.
@@ -42,7 +41,7 @@ impl fmt::Display for Note<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
             Self::Remark(text) => f.write_str(text),
-            Self::CleanupFailed(error) => f.write_str(&format_error_chain(error)),
+            Self::CleanupFailed(error) => write!(f, "{error}"),
             Self::ImpliedGrant { setting, host } => write!(f, "{setting} allows every request to https://{host}"),
             Self::Emulation => f.write_str("warning: no KVM; emulation is slow and is not a security boundary"),
             Self::SecretInShare { name, file } => {
@@ -64,7 +63,7 @@ impl fmt::Display for Note<'_> {
                 "warning: {variable} has changed since the node started; to apply it, run `nova node stop`, which \
                  stops all workloads"
             ),
-            Self::InvalidProxy(error) => write!(f, "warning: {}", format_error_chain(error)),
+            Self::InvalidProxy(error) => write!(f, "warning: {error}"),
             Self::AppProxy { name, variable } => write!(
                 f,
                 "warning: remove {variable} from the environment of {name}: nova itself uses your HTTPS_PROXY for \

@@ -2,15 +2,15 @@
 //!
 //! Each line is a comment, a grant in the syntax of `--allow`, or flags as `nova suggest` prints them.
 
+use std::io;
 use std::path::Path;
 
-use anyhow::{Context, bail, ensure};
 use nova_daemon::files::parent_dir;
-use nova_local::grant;
+use nova_local::grant::{self, GrantError};
 use nova_local::shares::{SharedPaths, read_text};
 use nova_local_api::{Grant, Workload};
 
-use crate::grant::parse_ignored_host;
+use crate::grant::{ParseGrantError, parse_ignored_host};
 
 const BUILT_IN: [(&str, &str); 16] = [
     ("alpine", include_str!("../presets/alpine.txt")),
@@ -48,14 +48,51 @@ pub struct Preset {
     pub ignored_hosts: Vec<String>,
 }
 
+/// A preset that is unknown, invalid or not trustworthy.
+#[derive(Debug, thiserror::Error)]
+pub enum PresetError {
+    #[error("cannot use the preset {name}: {cause}")]
+    File { name: String, cause: Box<PresetError> },
+    #[error(
+        "unknown preset {name:?}: use one of {}; on the command line, a file is ./PATH",
+        Preset::built_in_names().join(", ")
+    )]
+    Unknown { name: String },
+    #[error(
+        "it is in a directory that is or was a writable share, so a workload could add grants to it: review it, and \
+         move it out"
+    )]
+    InWritableShare,
+    #[error(
+        "it is in a repository, the working directory or a mount, so another author may have written it: review it, \
+         and move it to ~/{USER_DIR}"
+    )]
+    InCheckout,
+    #[error("line {number}: {cause}")]
+    Line { number: usize, cause: Box<PresetError> },
+    #[error("a quote is not closed")]
+    OpenQuote,
+    #[error("expected --FLAG VALUE; quote a value that has spaces")]
+    NoValue,
+    #[error("unknown flag; use --allow, --preset, --secret or --ignore-denied")]
+    UnknownFlag,
+    #[error(transparent)]
+    Grant(#[from] GrantError),
+    #[error(transparent)]
+    IgnoredHost(#[from] ParseGrantError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
 impl Preset {
     /// Loads a built-in preset, or a file if `name` has a slash.
     ///
     /// # Errors
     /// Also fails for a file that `workload`, an earlier one or the author of a checkout could have written.
-    pub fn load(name: &str, workload: &Workload, shared: &SharedPaths) -> anyhow::Result<Self> {
+    pub fn load(name: &str, workload: &Workload, shared: &SharedPaths) -> Result<Self, PresetError> {
         if name.contains('/') {
-            return Self::read(name, workload, shared).with_context(|| format!("cannot use the preset {name}"));
+            return Self::read(name, workload, shared)
+                .map_err(|cause| PresetError::File { name: name.to_owned(), cause: Box::new(cause) });
         }
 
         Self::built_in(name)
@@ -67,17 +104,16 @@ impl Preset {
     }
 
     /// Loads a built-in preset.
-    pub fn built_in(name: &str) -> anyhow::Result<Self> {
+    pub fn built_in(name: &str) -> Result<Self, PresetError> {
         let Some((_, text)) = BUILT_IN.iter().find(|(known, _)| *known == name) else {
-            let names = Self::built_in_names().join(", ");
-            bail!("unknown preset {name:?}: use one of {names}; on the command line, a file is ./PATH");
+            return Err(PresetError::Unknown { name: name.to_owned() });
         };
 
         Self::parse(name, text)
     }
 
     /// Returns the built-in preset for the host and port of `wanted`, if there is one.
-    pub fn covering(wanted: &Grant) -> anyhow::Result<Option<Self>> {
+    pub fn covering(wanted: &Grant) -> Result<Option<Self>, PresetError> {
         if wanted.to.includes(GENERAL_HOST) {
             return Ok(None);
         }
@@ -96,35 +132,31 @@ impl Preset {
         self.secrets.iter().any(|flag| !crate::secret::is_replaced(flag, &workload.secrets))
     }
 
-    fn read(name: &str, workload: &Workload, shared: &SharedPaths) -> anyhow::Result<Self> {
+    fn read(name: &str, workload: &Workload, shared: &SharedPaths) -> Result<Self, PresetError> {
         let real = shared.resolve(Path::new(name))?;
         let is_writable = shared.was_shared(&real) || workload.writable_shares().any(|share| real.starts_with(share));
-        ensure!(
-            !is_writable,
-            "it is in a directory that is or was a writable share, so a workload could add grants to it: review it, \
-             and move it out"
-        );
+        if is_writable {
+            return Err(PresetError::InWritableShare);
+        }
 
-        ensure!(
-            !shared.contains(&real) || is_in_user_dir(Path::new(name)),
-            "it is in a repository, the working directory or a mount, so another author may have written it: review \
-             it, and move it to ~/{USER_DIR}"
-        );
+        if shared.contains(&real) && !is_in_user_dir(Path::new(name)) {
+            return Err(PresetError::InCheckout);
+        }
 
         let text = read_text(shared.open_resolved(&real)?)?;
         Self::parse(name, &text)
     }
 
-    fn parse(name: &str, text: &str) -> anyhow::Result<Self> {
+    fn parse(name: &str, text: &str) -> Result<Self, PresetError> {
         let mut preset = Self { name: name.to_owned(), ..Self::default() };
         for (number, line) in (1..).zip(text.lines()) {
-            preset.add_line(line.trim()).with_context(|| format!("line {number}"))?;
+            preset.add_line(line.trim()).map_err(|cause| PresetError::Line { number, cause: Box::new(cause) })?;
         }
 
         Ok(preset)
     }
 
-    fn add_line(&mut self, line: &str) -> anyhow::Result<()> {
+    fn add_line(&mut self, line: &str) -> Result<(), PresetError> {
         if line.is_empty() || line.starts_with('#') {
             return Ok(());
         }
@@ -132,15 +164,15 @@ impl Preset {
             return self.add_flag("--allow", line);
         }
 
-        let words = shlex::split(line.trim_end_matches('\\')).context("a quote is not closed")?;
+        let words = shlex::split(line.trim_end_matches('\\')).ok_or(PresetError::OpenQuote)?;
         for pair in words.chunks(2) {
-            let [flag, value] = pair else { bail!("expected --FLAG VALUE; quote a value that has spaces") };
+            let [flag, value] = pair else { return Err(PresetError::NoValue) };
             self.add_flag(flag, value)?;
         }
         Ok(())
     }
 
-    fn add_flag(&mut self, flag: &str, value: &str) -> anyhow::Result<()> {
+    fn add_flag(&mut self, flag: &str, value: &str) -> Result<(), PresetError> {
         match flag {
             "--allow" => self.grants.push(grant::parse(value)?),
             "--ignore-denied" => self.ignored_hosts.push(parse_ignored_host(value)?),
@@ -151,7 +183,7 @@ impl Preset {
                 self.secrets.extend(secrets);
                 self.ignored_hosts.extend(ignored_hosts);
             }
-            _ => bail!("unknown flag; use --allow, --preset, --secret or --ignore-denied"),
+            _ => return Err(PresetError::UnknownFlag),
         }
 
         Ok(())

@@ -1,12 +1,12 @@
 //! The syntax of `--secret`: `NAME@HOST[,HOST][,file=PATH][,header=NAME][,parameter=NAME][,app_credentials=allow]`.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::os::unix::ffi::OsStringExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
 use nova_local::grant::{self, join};
-use nova_local::secret::{SecretValue, read_value};
+use nova_local::secret::{SecretError, SecretValue, read_value};
 use nova_local::shares::SharedPaths;
 use nova_local_api::{Destination, Secret, WatchedFile};
 use zeroize::Zeroizing;
@@ -27,25 +27,56 @@ const HEADERS: [&str; 10] = [
 ];
 const EXAMPLE: &str = "export API_KEY and write API_KEY@api.example.com, or append ,file=PATH";
 
+/// An unusable secret. The message never quotes the flag, which may contain the value.
+#[derive(Debug, thiserror::Error)]
+pub enum SecretFlagError {
+    #[error("invalid {setting}: expected NAME@HOST, never the value itself; {EXAMPLE}")]
+    Syntax { setting: &'static str },
+    #[error("invalid {setting} {variable}: {cause}")]
+    Invalid { setting: &'static str, variable: String, cause: Box<SecretSourceError> },
+}
+
+/// A problem with the hosts, the options or the value of a secret.
+#[derive(Debug, thiserror::Error)]
+pub enum SecretSourceError {
+    #[error("unknown option; the options are file=PATH, header=NAME, parameter=NAME and app_credentials=allow")]
+    UnknownOption,
+    #[error(
+        "a host must be a full DNS name such as api.example.com, without a wildcard, scheme or port; for another \
+         port, also allow https://HOST:PORT"
+    )]
+    InvalidHost,
+    #[error("the host is missing; {EXAMPLE}")]
+    NoHost,
+    #[error("failed to read {path}: {cause}")]
+    Read { path: PathBuf, cause: io::Error },
+    #[error("the variable is not in nova's environment; export {variable}, or write {variable}@HOST,file=PATH")]
+    Unset { variable: String },
+    #[error(transparent)]
+    Value(#[from] SecretError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
 /// Parses `flag` and reads the value. Errors name the `setting`, and do not quote `flag`, which may contain the value.
 pub(crate) fn read(
-    setting: &str,
+    setting: &'static str,
     flag: &str,
     pod_uid: &str,
     shared: &SharedPaths,
-) -> anyhow::Result<(Secret, SecretValue)> {
+) -> Result<(Secret, SecretValue), SecretFlagError> {
     let Some((variable, list)) = flag.split_once('@').filter(|(name, _)| is_variable_name(name)) else {
-        bail!("invalid {setting}: expected NAME@HOST, never the value itself; {EXAMPLE}");
+        return Err(SecretFlagError::Syntax { setting });
     };
 
-    let context = || format!("invalid {setting} {variable}");
-    let (mut secret, file) = parse(variable, list, pod_uid).with_context(context)?;
+    let invalid = |cause| SecretFlagError::Invalid { setting, variable: variable.to_owned(), cause: Box::new(cause) };
+    let (mut secret, file) = parse(variable, list, pod_uid).map_err(invalid)?;
     let value = match file {
         Some(path) => read_file(&mut secret, path, shared),
         None => read_variable(variable),
     };
 
-    Ok((secret, value.with_context(context)?))
+    Ok((secret, value.map_err(invalid)?))
 }
 
 /// Returns whether one of `secrets` takes the place of a preset's `flag`, by having its variable or all its hosts.
@@ -77,7 +108,7 @@ pub fn describe(secret: &Secret) -> String {
     text
 }
 
-fn parse<'a>(variable: &str, list: &'a str, pod_uid: &str) -> anyhow::Result<(Secret, Option<&'a Path>)> {
+fn parse<'a>(variable: &str, list: &'a str, pod_uid: &str) -> Result<(Secret, Option<&'a Path>), SecretSourceError> {
     let mut hosts = BTreeSet::new();
     let mut headers = BTreeSet::new();
     let mut parameters = BTreeSet::new();
@@ -93,22 +124,19 @@ fn parse<'a>(variable: &str, list: &'a str, pod_uid: &str) -> anyhow::Result<(Se
                 parameters.insert(name.to_owned());
             }
             Some(("app_credentials", "allow")) => allows_app_credentials = true,
-            Some(_) => bail!(
-                "unknown option; the options are file=PATH, header=NAME, parameter=NAME and app_credentials=allow"
-            ),
+            Some(_) => return Err(SecretSourceError::UnknownOption),
             None => match grant::parse_destination(item) {
                 Ok(Destination::Host(host)) if !host.starts_with('*') => {
                     hosts.insert(host);
                 }
-                _ => bail!(
-                    "a host must be a full DNS name such as api.example.com, without a wildcard, scheme or port; \
-                         for another port, also allow https://HOST:PORT"
-                ),
+                _ => return Err(SecretSourceError::InvalidHost),
             },
         }
     }
 
-    ensure!(!hosts.is_empty(), "the host is missing; {EXAMPLE}");
+    if hosts.is_empty() {
+        return Err(SecretSourceError::NoHost);
+    }
     if headers.is_empty() && parameters.is_empty() {
         headers = HEADERS.map(str::to_owned).into();
     }
@@ -134,7 +162,7 @@ fn is_variable_name(name: &str) -> bool {
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
-fn read_file(secret: &mut Secret, path: &Path, shared: &SharedPaths) -> anyhow::Result<SecretValue> {
+fn read_file(secret: &mut Secret, path: &Path, shared: &SharedPaths) -> Result<SecretValue, SecretSourceError> {
     // Shells do not expand the `~` in `file=~/token`.
     let path = match (path.strip_prefix("~"), std::env::home_dir()) {
         (Ok(rest), Some(home)) => home.join(rest),
@@ -142,7 +170,7 @@ fn read_file(secret: &mut Secret, path: &Path, shared: &SharedPaths) -> anyhow::
     };
 
     let real = shared.resolve(&path)?;
-    let file = shared.open_resolved(&real).with_context(|| format!("failed to read {}", real.display()))?;
+    let file = shared.open_resolved(&real).map_err(|cause| SecretSourceError::Read { path: real.clone(), cause })?;
 
     // A pipe or a descriptor, as in `file=/dev/stdin`, can be read only now.
     if real.symlink_metadata()?.is_file() {
@@ -153,9 +181,9 @@ fn read_file(secret: &mut Secret, path: &Path, shared: &SharedPaths) -> anyhow::
     Ok(read_value(file)?)
 }
 
-fn read_variable(variable: &str) -> anyhow::Result<SecretValue> {
+fn read_variable(variable: &str) -> Result<SecretValue, SecretSourceError> {
     let Some(value) = std::env::var_os(variable) else {
-        bail!("the variable is not in nova's environment; export {variable}, or write {variable}@HOST,file=PATH");
+        return Err(SecretSourceError::Unset { variable: variable.to_owned() });
     };
 
     Ok(read_value(Zeroizing::new(value.into_vec()).as_slice())?)

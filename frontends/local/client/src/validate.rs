@@ -1,6 +1,5 @@
 //! Validates a workload, and names the flags or Compose keys that are wrong.
 
-use anyhow::bail;
 use nova_local::pod;
 use nova_local_api::Workload;
 use nova_model::spec::{SpecError, Validator};
@@ -30,18 +29,26 @@ const FIELD_NAMES: &[(&[&str], &str, &str)] = &[
     (&["ports"], "--expose", "expose"),
 ];
 
+/// The invalid settings of a workload, each under the name that the user knows.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", explain(.cause, *.is_service))]
+pub struct InvalidWorkloadError {
+    cause: SpecError,
+    is_service: bool,
+}
+
 /// Checks the workload as the node agent will, before the image is pulled.
-pub fn validate(workload: &Workload) -> anyhow::Result<()> {
+pub fn validate(workload: &Workload) -> Result<(), InvalidWorkloadError> {
     let validated = Validator::new(pod::TRUST_DOMAIN).validate(pod::trial_pod(workload));
     if let Err(error) = validated {
-        bail!(explain(&error, workload));
+        return Err(InvalidWorkloadError { cause: error, is_service: workload.project.is_some() });
     }
 
     Ok(())
 }
 
-/// Describes the validation errors of `workload` in terms of its flags or Compose keys.
-fn explain(error: &SpecError, workload: &Workload) -> String {
+/// Describes the validation errors of a workload in terms of its flags or Compose keys.
+fn explain(error: &SpecError, is_service: bool) -> String {
     let mut lines = Vec::new();
     for field in error.fields() {
         let Some((_, flag, key)) = FIELD_NAMES.iter().find(|(path, ..)| field.is_within(path)) else {
@@ -49,7 +56,7 @@ fn explain(error: &SpecError, workload: &Workload) -> String {
             continue;
         };
 
-        let name = if workload.project.is_some() { key } else { flag };
+        let name = if is_service { key } else { flag };
         lines.push(format!("{name}: {}; {}", field.cause, field.remedy));
     }
 

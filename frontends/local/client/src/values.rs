@@ -2,6 +2,11 @@
 
 use nova_proto::spec::Runtime;
 
+/// An unknown kind of isolation.
+#[derive(Debug, thiserror::Error)]
+#[error("expected one of microvm, container")]
+pub struct IsolationError;
+
 /// Parses a duration such as `1m30s`, and returns it in milliseconds.
 pub fn parse_millis(text: &str) -> Result<u64, humantime::DurationError> {
     let duration = humantime::parse_duration(text)?;
@@ -9,10 +14,10 @@ pub fn parse_millis(text: &str) -> Result<u64, humantime::DurationError> {
 }
 
 /// Parses `microvm` or `container`.
-pub fn parse_isolation(text: &str) -> Result<Runtime, &'static str> {
+pub fn parse_isolation(text: &str) -> Result<Runtime, IsolationError> {
     match text {
         "microvm" => Ok(Runtime::Microvm),
         "container" => Ok(Runtime::Container),
-        _ => Err("expected one of microvm, container"),
+        _ => Err(IsolationError),
     }
 }

@@ -1,7 +1,6 @@
 //! The blocking client of a workload's [file sessions](FileRequest). Everything that it returns is untrusted.
 
 use std::io::{self, BufWriter, Cursor, ErrorKind, Read, Write};
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -9,9 +8,10 @@ use nova_daemon::terminal::escape;
 use nova_local_api::OpenFiles;
 use nova_proto::container::{FileRequest, FileStat, Message};
 
+use crate::client::console::{ConsoleError, ConsoleSession};
 use crate::client::{Client, Connection, Reply};
 
-/// Size of one read or message, in bytes.
+/// Size of one message, in bytes.
 const CHUNK_SIZE: usize = 64 * 1024;
 /// Maximum length of a guest's error, in bytes.
 const MAX_ERROR_LEN: usize = 1024;
@@ -27,9 +27,7 @@ pub struct Files {
 
 /// The standard streams of one request. The output ends with an error unless the request has succeeded.
 struct Session {
-    stream: UnixStream,
-    /// Bytes that are not yet a complete message.
-    received: Vec<u8>,
+    console: ConsoleSession,
     output: Cursor<Vec<u8>>,
     error: Vec<u8>,
     exit_code: Option<u8>,
@@ -108,33 +106,15 @@ impl Files {
     }
 
     fn request(&self, request: &FileRequest) -> io::Result<Session> {
-        let stream = UnixStream::connect(&self.socket).map_err(|_| stopped())?;
-        let mut session =
-            Session { stream, received: Vec::new(), output: Cursor::default(), error: Vec::new(), exit_code: None };
-
-        session.send(&Message::Files(serde_json::to_vec(request)?))?;
-        Ok(session)
+        let request = Message::Files(serde_json::to_vec(request)?);
+        let console = ConsoleSession::open(&self.socket, &request, None).map_err(to_io_error)?;
+        Ok(Session { console, output: Cursor::default(), error: Vec::new(), exit_code: None })
     }
 }
 
 impl Session {
     fn send(&mut self, message: &Message) -> io::Result<()> {
-        self.stream.write_all(&message.encode().map_err(io::Error::other)?)
-    }
-
-    fn receive(&mut self) -> io::Result<Message> {
-        loop {
-            if let Some((message, length)) = Message::parse(&self.received).map_err(io::Error::other)? {
-                self.received.drain(..length);
-                return Ok(message);
-            }
-
-            let mut chunk = vec![0; CHUNK_SIZE];
-            match self.stream.read(&mut chunk) {
-                Ok(length @ 1..) => self.received.extend_from_slice(&chunk[..length]),
-                _ => return Err(stopped()),
-            }
-        }
+        self.console.send(message).map_err(to_io_error)
     }
 
     /// Skips the padding of an archive, and returns the outcome.
@@ -155,6 +135,14 @@ pub fn base_name(source: &str) -> &Path {
 /// Returns whether a path can only be a directory, as one that ends in `/` or `/.`.
 pub fn names_directory(path: &str) -> bool {
     path.ends_with('/') || base_name(path) == Path::new(".")
+}
+
+fn to_io_error(error: ConsoleError) -> io::Error {
+    match error {
+        ConsoleError::Connect(_) | ConsoleError::Closed => stopped(),
+        ConsoleError::Send(error) => error,
+        ConsoleError::Encode(error) | ConsoleError::Parse(error) => io::Error::other(error),
+    }
 }
 
 fn stopped() -> io::Error {
@@ -180,7 +168,8 @@ impl Read for Session {
                 None => {}
             }
 
-            match self.receive()? {
+            let Some(message) = self.console.poll().map_err(to_io_error)? else { continue };
+            match message {
                 Message::Stdout(data) => self.output = Cursor::new(data),
                 Message::Stderr(data) => self.error.extend(data),
                 Message::Error(text) => self.error.extend(text.bytes()),

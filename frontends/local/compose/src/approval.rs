@@ -11,9 +11,11 @@ use nova_local::home::Home;
 use nova_local_api::{Destination, Grant, Scope, Workload};
 use nova_local_client::secret;
 use nova_proto::spec::Runtime;
+use nova_registry::NameError;
 use serde::{Deserialize, Serialize};
 
 use crate::access::{Access, AccessSet, ServiceAccess};
+use crate::error::ComposeError;
 use crate::project::{PlannedService, Project};
 use crate::service::build::PlannedBuild;
 use crate::service::mounts::Volumes;
@@ -59,7 +61,7 @@ struct Approval {
 }
 
 impl PendingApproval {
-    pub(crate) fn new(home: &Home, project: &Project, plan: &[PlannedService]) -> anyhow::Result<Self> {
+    pub(crate) fn new(home: &Home, project: &Project, plan: &[PlannedService]) -> Result<Self, ComposeError> {
         let key = ApprovalKey::new(project);
         let requested = requested(project, plan)?;
         let approved = approved(home, project)?.unwrap_or_default();
@@ -82,7 +84,7 @@ impl PendingApproval {
     }
 
     /// Records that the user has approved the requested access.
-    pub(crate) fn record(self, home: &Home, project: &Project, plan: &[PlannedService]) -> anyhow::Result<()> {
+    pub(crate) fn record(self, home: &Home, project: &Project, plan: &[PlannedService]) -> Result<(), ComposeError> {
         let mut access = self.approved;
 
         // Access that has left the file is forgotten, so that a service cannot put it back.
@@ -108,14 +110,14 @@ impl ApprovalKey {
 }
 
 /// Returns the access that the user has approved for the project, if any.
-pub(crate) fn approved(home: &Home, project: &Project) -> anyhow::Result<Option<AccessSet>> {
+pub(crate) fn approved(home: &Home, project: &Project) -> Result<Option<AccessSet>, ComposeError> {
     let key = ApprovalKey::new(project);
     let approvals: Vec<Approval> = home.read_json(RECORD)?;
     Ok(approvals.into_iter().find(|approval| approval.project == key).map(|approval| approval.access))
 }
 
 /// Returns all access of the planned services.
-pub(crate) fn requested(project: &Project, plan: &[PlannedService]) -> anyhow::Result<AccessSet> {
+pub(crate) fn requested(project: &Project, plan: &[PlannedService]) -> Result<AccessSet, NameError> {
     let volumes = project.volumes();
     project.document.enter(None);
 
@@ -153,7 +155,7 @@ fn is_omitted(item: &ServiceAccess, plan: &[PlannedService]) -> bool {
     item.service.as_ref().is_some_and(|key| plan.iter().all(|planned| planned.service.key != *key))
 }
 
-fn workload_access(planned: &PlannedService, volumes: &Volumes) -> anyhow::Result<Vec<Access>> {
+fn workload_access(planned: &PlannedService, volumes: &Volumes) -> Result<Vec<Access>, NameError> {
     let workload = &planned.draft.workload;
     let mut access = match &planned.build {
         Some(build) => build_access(build)?,
@@ -190,7 +192,7 @@ fn workload_access(planned: &PlannedService, volumes: &Volumes) -> anyhow::Resul
     Ok(access)
 }
 
-fn build_access(PlannedBuild { build, builder, context, dockerfile }: &PlannedBuild) -> anyhow::Result<Vec<Access>> {
+fn build_access(PlannedBuild { build, builder, context, dockerfile }: &PlannedBuild) -> Result<Vec<Access>, NameError> {
     let mut steps = Vec::new();
     for name in build.base_images() {
         let name = nova_registry::parse_name(name)?;
@@ -229,7 +231,7 @@ fn grant_access(grant: &Grant, workload: &Workload) -> Access {
     }
 }
 
-fn save(home: &Home, approval: Approval) -> anyhow::Result<()> {
+fn save(home: &Home, approval: Approval) -> Result<(), ComposeError> {
     let lock = home.lock()?;
     let mut approvals: Vec<Approval> = home.read_json(RECORD)?;
     approvals.retain(|other| other.project != approval.project);

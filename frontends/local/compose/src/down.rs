@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
-use anyhow::Context;
 use nova_local::home::Home;
 use nova_local::{records, volume};
 use nova_local_client::LocalNode;
 
+use crate::error::ComposeError;
 use crate::event::{Event, Observer, ServiceStep};
 use crate::selector::{ProjectSelector, SelectedProject};
 use crate::service::mounts::Volumes;
@@ -23,7 +23,7 @@ pub struct Removal {
 
 impl Removal {
     /// Reads as much of the project as is needed. Nothing is removed yet.
-    pub fn new(home: &Home, selector: &ProjectSelector, with_volumes: bool) -> anyhow::Result<Self> {
+    pub fn new(home: &Home, selector: &ProjectSelector, with_volumes: bool) -> Result<Self, ComposeError> {
         // The file may be gone, or may have problems that do not matter here.
         if !with_volumes && let Some(name) = &selector.name {
             project::check_name(name)?;
@@ -37,7 +37,7 @@ impl Removal {
         if with_volumes {
             volumes = Some(project.volumes());
             project.document.retain_findings(&[]);
-            project.document.check().with_context(|| format!("cannot use {}", file.display()))?;
+            project.document.check().map_err(ComposeError::in_project(file))?;
         }
 
         Ok(Self { name: project.name.clone(), selected: Some(selected), volumes })
@@ -55,7 +55,7 @@ impl Removal {
 
     /// Returns whether the file would remove a project that it has not started. A service may have changed the name
     /// in the file, so the caller must then ask the user.
-    pub fn needs_confirmation(&self, home: &Home) -> anyhow::Result<bool> {
+    pub fn needs_confirmation(&self, home: &Home) -> Result<bool, ComposeError> {
         let Some(SelectedProject { project, .. }) = &self.selected else { return Ok(false) };
         if project.is_named_by_user || approval::approved(home, project)?.is_some() {
             return Ok(false);
@@ -69,7 +69,7 @@ impl Removal {
     }
 
     /// Stops and removes the services, and then deletes or releases the volumes.
-    pub fn run(self, node: &LocalNode, observer: &dyn Observer) -> anyhow::Result<()> {
+    pub fn run(self, node: &LocalNode, observer: &dyn Observer) -> Result<(), ComposeError> {
         let home = node.home();
         let mut workloads = records::list(home)?;
         workloads.retain(|workload| workload.project.as_ref() == Some(&self.name));

@@ -2,19 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, anyhow};
 use nova_build::{BuildOutput, HiddenSecrets};
 use nova_daemon::terminal::escape;
 use nova_images::store::Image;
 use nova_local_client::LocalNode;
 use nova_registry::PullPolicy;
 
+use crate::error::ComposeError;
 use crate::event::{Event, Observer, ServiceStep};
 use crate::project::PlannedService;
 use crate::service::build::PlannedBuild;
-
-const BUILD_REMEDY: &str = "If calls were denied, grant them with `nova up --build-preset NAME` or `--build-allow \
-                            GRANT`, or in the service's `x-nova.build`.";
 
 /// The images of a plan, by the `image_name` of its workloads.
 pub(crate) type Images = BTreeMap<String, Image>;
@@ -37,7 +34,7 @@ pub(crate) fn obtain(
     project: &str,
     plan: &mut [PlannedService],
     rebuilds: bool,
-) -> anyhow::Result<Images> {
+) -> Result<Images, ComposeError> {
     hide_secrets(plan)?;
 
     let mut images = Images::new();
@@ -67,14 +64,14 @@ pub(crate) fn obtain(
     while !pending.is_empty() {
         let is_built = |tag: &String| pending.iter().all(|other| other.tag != *tag);
         let next = pending.iter().position(|build| build.built_bases.values().all(is_built));
-        let next = next.context("the services' images are built from each other: change a FROM")?;
+        let next = next.ok_or(ComposeError::BuildCycle)?;
         pending.remove(next).run(node, observer, output, &mut images)?;
     }
     Ok(images)
 }
 
 /// A service would otherwise find the value of its secret in its own image.
-fn hide_secrets(plan: &mut [PlannedService]) -> anyhow::Result<()> {
+fn hide_secrets(plan: &mut [PlannedService]) -> Result<(), ComposeError> {
     let mut hidden = HiddenSecrets::default();
     for PlannedService { draft, build, .. } in &*plan {
         hidden.add(draft);
@@ -96,7 +93,7 @@ impl PendingBuild {
         observer: &dyn Observer,
         output: &mut BuildOutput<'_>,
         images: &mut Images,
-    ) -> anyhow::Result<()> {
+    ) -> Result<(), ComposeError> {
         let PlannedBuild { build, builder, .. } = self.planned;
         let service = escape(&self.service);
         observer.report(Event::Service { name: &service, step: ServiceStep::Building });
@@ -110,9 +107,9 @@ impl PendingBuild {
             bases.insert(name.clone(), base);
         }
 
-        let mut resolve = |name: &str| bases.get(name).cloned().context("the base image was not approved");
+        let mut resolve = |name: &str| bases.get(name).cloned().ok_or_else(|| ComposeError::UnapprovedBase.into());
         let built = build.run(node, builder, &mut resolve, output);
-        let built = built.map_err(|error| anyhow!("failed to build service {service}: {error:#}\n{BUILD_REMEDY}"))?;
+        let built = built.map_err(|cause| ComposeError::Build { service, cause: Box::new(cause) })?;
 
         let name = nova_registry::parse_tag(&self.tag)?;
         let replaced = nova_registry::tag(&node.home().images(), &name, &built)?;

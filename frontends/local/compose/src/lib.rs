@@ -10,6 +10,7 @@
 mod access;
 mod approval;
 mod down;
+mod error;
 mod event;
 mod file;
 mod images;
@@ -27,8 +28,12 @@ mod up;
 
 pub use self::approval::NewAccess;
 pub use self::down::Removal;
+pub use self::error::{ComposeError, ProjectError};
 pub use self::event::{Event, Observer, ServiceStep};
+pub use self::file::document::DocumentError;
+pub use self::file::error::FileError;
+pub use self::file::variables::VariableError;
 pub use self::project::PlanOptions;
-pub use self::runner::Runner;
+pub use self::runner::{RunError, Runner};
 pub use self::selector::ProjectSelector;
 pub use self::up::{ApprovedPlan, Plan, ReadyProject};

@@ -2,13 +2,13 @@
 
 use std::fs::{self, File};
 
-use anyhow::{Context, ensure};
-use nova_local::home::Home;
+use nova_local::home::{Home, StateError};
 use nova_local::projects::ProjectDirs;
 use nova_local::records;
 use nova_local::volume::{self, VolumeOwners};
 use nova_local_api::{Destination, Workload};
 
+use crate::error::ComposeError;
 use crate::event::{Event, Observer};
 use crate::project::Project;
 use crate::service::mounts::Volumes;
@@ -20,38 +20,35 @@ pub(crate) struct ProjectLock {
 
 impl ProjectLock {
     /// Waits until no other `nova up` is starting the project.
-    pub(crate) fn acquire(home: &Home, project: &Project, observer: &dyn Observer) -> anyhow::Result<Self> {
+    pub(crate) fn acquire(home: &Home, project: &Project, observer: &dyn Observer) -> Result<Self, StateError> {
         let dir = home.join("node/project-locks");
         let path = dir.join(&project.name);
-        let context = || format!("failed to lock {}", path.display());
 
-        fs::create_dir_all(&dir).with_context(context)?;
-        let file = File::create(&path).with_context(context)?;
+        fs::create_dir_all(&dir).map_err(StateError::file("lock", &path))?;
+        let file = File::create(&path).map_err(StateError::file("lock", &path))?;
 
         if file.try_lock().is_err() {
             observer.report(Event::WaitingForLock { project: &project.name });
-            file.lock().with_context(context)?;
+            file.lock().map_err(StateError::file("lock", &path))?;
         }
         Ok(Self { _file: file })
     }
 }
 
 /// Fails if the project's name is in use by another directory, unless the user chose it on the command line.
-pub(crate) fn check_name(home: &Home, project: &Project) -> anyhow::Result<()> {
+pub(crate) fn check_name(home: &Home, project: &Project) -> Result<(), ComposeError> {
     let name = &project.name;
     let dirs = ProjectDirs::load(home)?;
     let Some(owner) = dirs.get(name).filter(|owner| *owner != project.dir) else { return Ok(()) };
 
-    ensure!(
-        project.is_named_by_user || !is_in_use(home, name)?,
-        "the project name {name} belongs to {owner:?}: choose another with -p or `name`, or pass `-p {name}` to take \
-         over its services and volumes"
-    );
+    if !project.is_named_by_user && is_in_use(home, name)? {
+        return Err(ComposeError::NameInUse { name: name.clone(), owner: owner.to_owned() });
+    }
     Ok(())
 }
 
 /// Binds the project's name to its directory.
-pub(crate) fn claim_name(home: &Home, project: &Project) -> anyhow::Result<()> {
+pub(crate) fn claim_name(home: &Home, project: &Project) -> Result<(), ComposeError> {
     let lock = home.lock()?;
     check_name(home, project)?;
     Ok(ProjectDirs::set(home, &lock, &project.name, &project.dir)?)
@@ -64,7 +61,7 @@ pub(crate) fn remove_volumes(
     declared: &Volumes,
     removed: &[Workload],
     observer: &dyn Observer,
-) -> anyhow::Result<()> {
+) -> Result<(), ComposeError> {
     let mounts = removed.iter().flat_map(|workload| &workload.guest.mounts);
     let mounted: Vec<_> = mounts.filter_map(|mount| mount.volume.as_deref()).collect();
 
@@ -83,7 +80,7 @@ pub(crate) fn remove_volumes(
 }
 
 /// Returns whether a project has workloads, volumes or callers.
-fn is_in_use(home: &Home, project: &str) -> anyhow::Result<bool> {
+fn is_in_use(home: &Home, project: &str) -> Result<bool, StateError> {
     let is_callee = |to: &Destination| matches!(to, Destination::Workload(to) if to.project(None) == Some(project));
     for workload in records::list(home)? {
         if workload.project.as_deref() == Some(project) || workload.grants.iter().any(|grant| is_callee(&grant.to)) {

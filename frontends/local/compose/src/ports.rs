@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 
-use anyhow::{Context, bail};
 use nova_local_api::Workload;
 use nova_local_client::LocalNode;
 
+use crate::error::ComposeError;
 use crate::event::{Event, Observer};
 use crate::project::PlannedService;
 use crate::service::Condition;
@@ -41,7 +41,11 @@ fn is_forbidden(address: SocketAddr) -> bool {
 
 /// Fails if a service could not listen. Returns the outdated workloads whose port moves to a service that starts
 /// earlier, and that must therefore stop first.
-pub(crate) fn check(node: &LocalNode, plan: &[PlannedService], existing: &[Workload]) -> anyhow::Result<Vec<Workload>> {
+pub(crate) fn check(
+    node: &LocalNode,
+    plan: &[PlannedService],
+    existing: &[Workload],
+) -> Result<Vec<Workload>, ComposeError> {
     check_distinct(plan)?;
 
     let mut running = Vec::new();
@@ -64,14 +68,14 @@ pub(crate) fn check(node: &LocalNode, plan: &[PlannedService], existing: &[Workl
             }
 
             nova_local::host::ports::listen(address)
-                .with_context(|| format!("cannot start service {}", planned.service.key))?;
+                .map_err(|cause| ComposeError::Listen { key: planned.service.key.clone(), cause })?;
         }
     }
 
     Ok(blocking)
 }
 
-fn check_distinct(plan: &[PlannedService]) -> anyhow::Result<()> {
+fn check_distinct(plan: &[PlannedService]) -> Result<(), ComposeError> {
     let mut claimed: Vec<(&str, SocketAddr)> = Vec::new();
     for PlannedService { service, draft, .. } in plan {
         claimed.retain(|(owner, _)| service.condition(owner) != Some(Condition::Completed));
@@ -79,7 +83,7 @@ fn check_distinct(plan: &[PlannedService]) -> anyhow::Result<()> {
         let key = &service.key;
         for address in addresses(&draft.workload) {
             if let Some((owner, _)) = claimed.iter().find(|(_, other)| overlaps(address, *other)) {
-                bail!("cannot start service {key}: {owner} already publishes {address}; choose another port");
+                return Err(ComposeError::PortConflict { key: key.clone(), owner: (*owner).to_owned(), address });
             }
             claimed.push((key, address));
         }

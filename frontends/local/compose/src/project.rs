@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, ensure};
 use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
 use nova_local::volume::VolumeOwners;
@@ -13,6 +12,7 @@ use nova_local_client::{AccessRequest, Draft, LocalNode, validate};
 use nova_proto::spec::Runtime;
 use nova_registry::PullPolicy;
 
+use crate::error::ProjectError;
 use crate::file::document::Document;
 use crate::file::loader;
 use crate::file::sources::Sources;
@@ -74,7 +74,7 @@ impl PlannedService {
 
 impl Project {
     /// Reads the Compose files and their variables.
-    pub(crate) fn open(home: &Home, sources: Sources, name: Option<&str>) -> anyhow::Result<Self> {
+    pub(crate) fn open(home: &Home, sources: Sources, name: Option<&str>) -> Result<Self, ProjectError> {
         let dir = sources.dir().to_owned();
         let files = sources.read_compose_files()?;
         let document = Document::new(sources.read_variables()?, sources);
@@ -88,7 +88,7 @@ impl Project {
         files: Vec<Yaml>,
         name: Option<&str>,
         dir: &Path,
-    ) -> anyhow::Result<Self> {
+    ) -> Result<Self, ProjectError> {
         let is_named_by_user = name.is_some();
         let name = match name.or(document.variables.setting("COMPOSE_PROJECT_NAME")) {
             Some(name) => name.to_owned(),
@@ -151,7 +151,7 @@ impl Project {
     ///
     /// # Errors
     /// Fails with all problems of these services.
-    pub(crate) fn plan(&self, node: &LocalNode, options: &PlanOptions) -> anyhow::Result<Vec<PlannedService>> {
+    pub(crate) fn plan(&self, node: &LocalNode, options: &PlanOptions) -> Result<Vec<PlannedService>, ProjectError> {
         let profiles = self.profiles(options);
         let mut omitted = self.services();
         self.claim_aliases(&mut omitted, &profiles);
@@ -191,7 +191,10 @@ impl Project {
         }
 
         self.document.check()?;
-        ensure!(!plan.is_empty(), "no service is enabled: name one, or pass --profile");
+        if plan.is_empty() {
+            return Err(ProjectError::NothingEnabled);
+        }
+
         find_peers(&mut plan, existing);
         Ok(plan)
     }
@@ -240,7 +243,7 @@ impl Project {
     }
 
     /// Returns a workload for each service, with only its names.
-    fn name_workloads(&self, existing: &[Workload], services: &[Service]) -> anyhow::Result<Vec<Workload>> {
+    fn name_workloads(&self, existing: &[Workload], services: &[Service]) -> Result<Vec<Workload>, ProjectError> {
         let mut all = existing.to_vec();
         for Service { naming, settings, .. } in services {
             all.push(Workload {
@@ -261,7 +264,7 @@ impl Project {
         shared: &SharedPaths,
         service: &Service,
         named: &[Workload],
-    ) -> anyhow::Result<Draft> {
+    ) -> Result<Draft, ProjectError> {
         let own = named.iter().find(|workload| workload.short_name() == service.naming.names.name);
         let mut workload = service.workload();
         workload.project = Some(self.name.clone());
@@ -289,11 +292,10 @@ impl Project {
 }
 
 /// Checks the name of a project. Those with a dot are reserved for `nova serve`.
-pub(crate) fn check_name(name: &str) -> anyhow::Result<()> {
-    ensure!(
-        name.starts_with(char::is_alphanumeric) && name.chars().all(is_name_char),
-        "invalid project name {name:?}: pass -p with a-z, 0-9, - and _"
-    );
+pub(crate) fn check_name(name: &str) -> Result<(), ProjectError> {
+    if !name.starts_with(char::is_alphanumeric) || !name.chars().all(is_name_char) {
+        return Err(ProjectError::InvalidName { name: name.to_owned() });
+    }
     Ok(())
 }
 
@@ -302,9 +304,12 @@ fn is_name_char(c: char) -> bool {
 }
 
 /// Derives the project's name from the last top-level `name`, or from the directory.
-fn default_name(document: &Document, files: &[Yaml], dir: &Path) -> anyhow::Result<String> {
+fn default_name(document: &Document, files: &[Yaml], dir: &Path) -> Result<String, ProjectError> {
     let written = files.iter().rev().find_map(|file| document.node(&file.value, "").get("name").text());
-    let mut name = document.variables.interpolate(&written.unwrap_or_default()).context("invalid `name`")?;
+    let mut name = document
+        .variables
+        .interpolate(&written.unwrap_or_default())
+        .map_err(|cause| ProjectError::NameVariable { cause })?;
     if name.is_empty() {
         name = dir.file_name().unwrap_or_default().to_string_lossy().into_owned();
     }

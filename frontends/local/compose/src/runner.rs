@@ -1,14 +1,16 @@
 //! Starts the services of a project in dependency order, and follows them in the foreground.
 
 use std::cmp::Reverse;
+use std::io;
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
 use nova_agent::console::LineReader;
-use nova_local::{records, volume};
+use nova_local::home::StateError;
+use nova_local::records;
+use nova_local::volume::{self, VolumeError};
 use nova_local_api::{State, Workload, WorkloadStatus};
-use nova_local_client::{LocalNode, check_boot, create, out_of_memory};
+use nova_local_client::{CreateError, LifecycleError, LocalNode, OutOfMemoryError, check_boot, create};
 
 use crate::event::{Event, Observer, ServiceStep};
 use crate::ownership::ProjectLock;
@@ -31,6 +33,37 @@ pub struct Runner<'a> {
     is_attached: bool,
 }
 
+/// A service that has not started, or has not stayed up. Each `name` is that of a workload.
+#[derive(Debug, thiserror::Error)]
+pub enum RunError {
+    #[error("failed to start service {key}: {cause}")]
+    Start { key: String, cause: Box<RunError> },
+    #[error("{name} exited with code {code}; see `nova logs {name}`")]
+    Exited { name: String, code: u8 },
+    #[error("{name} has exited and restarted; see `nova logs {name}`")]
+    Restarted { name: String },
+    #[error("{key} was not started")]
+    NotStarted { key: String },
+    #[error("interrupted")]
+    Interrupted,
+    #[error(transparent)]
+    OutOfMemory(OutOfMemoryError),
+    #[error("{name} failed: {error}; see `nova logs {name}`")]
+    Failed { name: String, error: String },
+    #[error("{name} is unhealthy; see `nova logs {name}`")]
+    Unhealthy { name: String },
+    #[error(transparent)]
+    Create(#[from] CreateError),
+    #[error(transparent)]
+    Lifecycle(#[from] LifecycleError),
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
+    #[error(transparent)]
+    State(#[from] StateError),
+    #[error(transparent)]
+    Log(#[from] io::Error),
+}
+
 struct RunningService {
     key: String,
     workload: Workload,
@@ -50,7 +83,7 @@ impl<'a> Runner<'a> {
     }
 
     /// Starts the services, and returns once they have started or, if `waits`, once their health checks pass.
-    pub fn run_detached(&mut self, project: ReadyProject, waits: bool) -> anyhow::Result<()> {
+    pub fn run_detached(&mut self, project: ReadyProject, waits: bool) -> Result<(), RunError> {
         self.start(project.services, project.lock)?;
         if waits {
             self.wait_until_ready(&project.with_healthcheck)?;
@@ -60,7 +93,7 @@ impl<'a> Runner<'a> {
     }
 
     /// Starts the services and reports their output until all have exited. Stops them if the observer is interrupted.
-    pub fn run_attached(&mut self, project: ReadyProject) -> anyhow::Result<()> {
+    pub fn run_attached(&mut self, project: ReadyProject) -> Result<(), RunError> {
         self.is_attached = true;
 
         let mut result = self.start(project.services, project.lock);
@@ -76,7 +109,7 @@ impl<'a> Runner<'a> {
     }
 
     /// Reports new output and the services that have ended. Call it after [`Self::run_attached`] for the last lines.
-    pub fn report_output(&mut self) -> anyhow::Result<()> {
+    pub fn report_output(&mut self) -> Result<(), RunError> {
         if !self.is_attached {
             return Ok(());
         }
@@ -94,10 +127,10 @@ impl<'a> Runner<'a> {
     }
 
     /// Returns, and unlocks the project, once all services have started.
-    fn start(&mut self, plan: Vec<PlannedService>, _lock: ProjectLock) -> anyhow::Result<()> {
+    fn start(&mut self, plan: Vec<PlannedService>, _lock: ProjectLock) -> Result<(), RunError> {
         for planned in plan {
             let key = planned.service.key.clone();
-            self.start_service(planned).with_context(|| format!("failed to start service {key}"))?;
+            self.start_service(planned).map_err(|cause| RunError::Start { key, cause: Box::new(cause) })?;
         }
 
         let keys: Vec<String> = self.services.iter().map(|service| service.key.clone()).collect();
@@ -110,42 +143,43 @@ impl<'a> Runner<'a> {
 
     /// Waits until the services in `with_healthcheck` are healthy, and fails if any other has exited with an error
     /// or has restarted.
-    fn wait_until_ready(&mut self, with_healthcheck: &[String]) -> anyhow::Result<()> {
+    fn wait_until_ready(&mut self, with_healthcheck: &[String]) -> Result<(), RunError> {
         for key in with_healthcheck {
             self.wait_for(key, Condition::Healthy)?;
         }
 
         for RunningService { workload: workload @ Workload { name, .. }, earlier_restarts, .. } in &self.services {
             let status = self.checked_status(workload)?;
-            ensure!(!status.is_oom_killed, "{}", out_of_memory(workload));
+            if status.is_oom_killed {
+                return Err(RunError::OutOfMemory(OutOfMemoryError::new(workload)));
+            }
 
             if let State::Exited { exit_code: code @ 1.., .. } | State::Restarting { exit_code: Some(code @ 1..) } =
                 status.state
             {
-                bail!("{name} exited with code {code}; see `nova logs {name}`");
+                return Err(RunError::Exited { name: name.clone(), code });
             }
 
-            ensure!(
-                status.restart_count <= *earlier_restarts,
-                "{name} has exited and restarted; see `nova logs {name}`"
-            );
+            if status.restart_count > *earlier_restarts {
+                return Err(RunError::Restarted { name: name.clone() });
+            }
         }
 
         Ok(())
     }
 
-    fn checked_status(&self, workload: &Workload) -> anyhow::Result<WorkloadStatus> {
+    fn checked_status(&self, workload: &Workload) -> Result<WorkloadStatus, RunError> {
         let status = self.node.status(workload)?;
         check_boot(workload, &status)?;
         Ok(status)
     }
 
-    fn start_service(&mut self, mut planned: PlannedService) -> anyhow::Result<()> {
+    fn start_service(&mut self, mut planned: PlannedService) -> Result<(), RunError> {
         let mut must_restart = false;
         for (key, dependency) in &planned.service.depends_on {
             match self.wait_for(key, dependency.condition) {
                 Err(error) if !dependency.is_required && !self.observer.is_interrupted() => {
-                    self.observer.report(Event::Warning(&format!("{error:#}")));
+                    self.observer.report(Event::Warning(&error.to_string()));
                 }
                 result => result?,
             }
@@ -158,32 +192,39 @@ impl<'a> Runner<'a> {
         self.launch(planned, must_restart)
     }
 
-    fn service(&self, key: &str) -> anyhow::Result<&RunningService> {
-        self.services.iter().find(|service| service.key == key).with_context(|| format!("{key} was not started"))
+    fn service(&self, key: &str) -> Result<&RunningService, RunError> {
+        self.services
+            .iter()
+            .find(|service| service.key == key)
+            .ok_or_else(|| RunError::NotStarted { key: key.to_owned() })
     }
 
     /// Fails if a service has ended for lack of memory.
-    fn check_memory(&self) -> anyhow::Result<()> {
+    fn check_memory(&self) -> Result<(), RunError> {
         for RunningService { workload, .. } in &self.services {
-            ensure!(!self.node.status(workload)?.is_oom_killed, "{}", out_of_memory(workload));
+            if self.node.status(workload)?.is_oom_killed {
+                return Err(RunError::OutOfMemory(OutOfMemoryError::new(workload)));
+            }
         }
         Ok(())
     }
 
-    fn wait_for(&mut self, key: &str, condition: Condition) -> anyhow::Result<()> {
-        let workload = self.service(key)?.workload.clone();
+    fn wait_for(&mut self, key: &str, condition: Condition) -> Result<(), RunError> {
+        let workload = &self.service(key)?.workload.clone();
         let name = &workload.name;
         loop {
-            let status = self.checked_status(&workload)?;
+            let status = self.checked_status(workload)?;
             let problem = match (status.state, condition) {
-                (State::Exited { error: Some(error), .. }, _) => format!("failed: {error}"),
+                (State::Exited { error: Some(error), .. }, _) => RunError::Failed { name: name.clone(), error },
                 (State::Running { .. } | State::Restarting { .. } | State::Exited { .. }, Condition::Started)
                 | (State::Running { is_healthy: Some(true), .. }, Condition::Healthy)
                 | (State::Exited { exit_code: 0, .. }, Condition::Completed) => return Ok(()),
-                (State::Running { is_healthy: Some(false), .. }, Condition::Healthy) => "is unhealthy".to_owned(),
+                (State::Running { is_healthy: Some(false), .. }, Condition::Healthy) => {
+                    RunError::Unhealthy { name: name.clone() }
+                }
                 (State::Exited { exit_code, .. }, _)
                 | (State::Restarting { exit_code: Some(exit_code) }, Condition::Healthy) => {
-                    format!("exited with code {exit_code}")
+                    RunError::Exited { name: name.clone(), code: exit_code }
                 }
                 _ => {
                     self.pause()?;
@@ -191,13 +232,16 @@ impl<'a> Runner<'a> {
                 }
             };
 
-            ensure!(!status.is_oom_killed, "{}", out_of_memory(&workload));
-            bail!("{name} {problem}; see `nova logs {name}`");
+            if status.is_oom_killed {
+                return Err(RunError::OutOfMemory(OutOfMemoryError::new(workload)));
+            }
+
+            return Err(problem);
         }
     }
 
     /// Creates the service's workload, or reuses one with the same hash.
-    fn launch(&mut self, planned: PlannedService, must_restart: bool) -> anyhow::Result<()> {
+    fn launch(&mut self, planned: PlannedService, must_restart: bool) -> Result<(), RunError> {
         let node = self.node;
         let existing = records::list(node.home())?.into_iter().find(|workload| planned.owns(workload));
         let is_reusable = existing.as_ref().is_some_and(|workload| planned.can_reuse(workload));
@@ -256,11 +300,13 @@ impl<'a> Runner<'a> {
             earlier_restarts,
         });
 
-        ensure!(!self.observer.is_interrupted(), "interrupted");
+        if self.observer.is_interrupted() {
+            return Err(RunError::Interrupted);
+        }
         Ok(())
     }
 
-    fn follow(&mut self) -> anyhow::Result<()> {
+    fn follow(&mut self) -> Result<(), RunError> {
         while self.services.iter().any(|service| !service.has_ended) {
             self.pause()?;
         }
@@ -268,7 +314,7 @@ impl<'a> Runner<'a> {
     }
 
     /// Stops each service before its dependencies.
-    fn stop(&mut self) -> anyhow::Result<()> {
+    fn stop(&mut self) -> Result<(), RunError> {
         let mut order: Vec<_> = self.services.iter().map(|service| (service.depth, service.workload.clone())).collect();
         order.sort_by_key(|(depth, _)| Reverse(*depth));
 
@@ -280,16 +326,19 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    fn pause(&mut self) -> anyhow::Result<()> {
+    fn pause(&mut self) -> Result<(), RunError> {
         self.report_output()?;
-        ensure!(!self.observer.is_interrupted(), "interrupted");
+        if self.observer.is_interrupted() {
+            return Err(RunError::Interrupted);
+        }
+
         sleep(POLL_INTERVAL);
         Ok(())
     }
 }
 
 impl RunningService {
-    fn report(&mut self, status: &WorkloadStatus, observer: &dyn Observer) -> std::io::Result<()> {
+    fn report(&mut self, status: &WorkloadStatus, observer: &dyn Observer) -> io::Result<()> {
         let name = self.workload.short_name();
         for _ in 0..MAX_READS {
             let Some(lines) = self.log.read()? else { break };

@@ -1,7 +1,6 @@
 //! Chooses and orders the services to start.
 
-use anyhow::bail;
-
+use crate::error::ProjectError;
 use crate::service::Service;
 
 /// Removes and returns the services named by `keys`, or without keys those that `profiles` enable, and all that they
@@ -10,9 +9,9 @@ pub(crate) fn select(
     services: &mut Vec<Service>,
     keys: &[String],
     profiles: &[String],
-) -> anyhow::Result<Vec<Service>> {
+) -> Result<Vec<Service>, ProjectError> {
     if let Some(key) = keys.iter().find(|key| services.iter().all(|service| service.key != **key)) {
-        bail!("there is no service {key:?}");
+        return Err(ProjectError::UnknownService { key: key.clone() });
     }
 
     let enabled = services.iter().filter(|service| is_enabled(service, profiles));
@@ -39,15 +38,15 @@ pub(crate) fn select(
 }
 
 /// Puts each service after its dependencies, and sets its depth.
-pub(crate) fn order(mut pending: Vec<Service>) -> anyhow::Result<Vec<Service>> {
+pub(crate) fn order(mut pending: Vec<Service>) -> Result<Vec<Service>, ProjectError> {
     let mut ordered = Vec::<Service>::new();
     while !pending.is_empty() {
         let depth = ordered.last().map_or(0, |last| last.depth + 1);
         let is_ordered = |key: &String| ordered.iter().any(|service| service.key == *key);
         let ready: Vec<_> = pending.extract_if(.., |service| service.depends_on.keys().all(is_ordered)).collect();
         if ready.is_empty() {
-            let keys: Vec<_> = pending.iter().map(|service| service.key.as_str()).collect();
-            bail!("`depends_on` has a cycle among {}: remove a dependency", keys.join(", "));
+            let keys = pending.into_iter().map(|service| service.key).collect();
+            return Err(ProjectError::DependencyCycle { keys });
         }
 
         for mut service in ready {

@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use anyhow::Context;
 use nova_local::home::Home;
 
+use crate::error::{ComposeError, ProjectError};
 use crate::file::discovery;
 use crate::file::sources::{ProjectFiles, Sources};
 use crate::ownership;
@@ -28,16 +28,16 @@ pub(crate) struct SelectedProject {
 }
 
 impl ProjectSelector {
-    pub(crate) fn open(&self, home: &Home) -> anyhow::Result<SelectedProject> {
+    pub(crate) fn open(&self, home: &Home) -> Result<SelectedProject, ComposeError> {
         let files = discovery::find(home, &self.files, &self.env_files)?;
         let file = files.compose[0].clone();
-        let project = self.read(home, &files).with_context(|| format!("cannot use {}", file.display()))?;
+        let project = self.read(home, &files).map_err(ComposeError::in_project(&file))?;
 
         ownership::check_name(home, &project)?;
         Ok(SelectedProject { project, file })
     }
 
-    fn read(&self, home: &Home, files: &ProjectFiles) -> anyhow::Result<Project> {
+    fn read(&self, home: &Home, files: &ProjectFiles) -> Result<Project, ProjectError> {
         let sources = Sources::enter(home, files)?;
         Project::open(home, sources, self.name.as_deref())
     }

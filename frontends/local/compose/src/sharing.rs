@@ -1,6 +1,6 @@
 //! Volumes that several services mount.
 
-use nova_local::home::Home;
+use nova_local::home::{Home, StateError};
 use nova_local::volume;
 use nova_local_api::Workload;
 
@@ -37,7 +37,7 @@ pub(crate) fn copy_anonymous(workload: &mut Workload, source: &VolumeSource, len
 }
 
 /// Marks the named volumes that several services mount. The `omitted` ones count, since they may be started later.
-pub(crate) fn mark_shared(home: &Home, selected: &mut [Service], omitted: &[Service]) -> anyhow::Result<()> {
+pub(crate) fn mark_shared(home: &Home, selected: &mut [Service], omitted: &[Service]) -> Result<(), StateError> {
     let disks: Vec<_> = volume::list(home)?.into_iter().filter(|volume| volume.size_bytes.is_some()).collect();
 
     let mut shared = Vec::new();

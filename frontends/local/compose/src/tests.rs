@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::access::AccessSet;
 use crate::approval::{describe, growth, requested};
 use crate::file::document::Document;
-use crate::file::variables::Variables;
+use crate::file::variables::{VariableError, Variables};
 use crate::file::yaml::Yaml;
 use crate::project::{PlanOptions, PlannedService, Project};
 use crate::service::settings;
@@ -22,7 +22,7 @@ fn variables() -> Variables {
     Variables::from_host([("SET", "value"), ("EMPTY", "")].map(|(name, value)| (name.into(), value.into())))
 }
 
-fn parse_env_file(text: &str) -> anyhow::Result<BTreeMap<String, String>> {
+fn parse_env_file(text: &str) -> Result<BTreeMap<String, String>, VariableError> {
     let mut parsed = BTreeMap::new();
     variables().parse_env_file_into(text, &mut parsed)?;
     Ok(parsed)

@@ -1,6 +1,5 @@
 //! The stages from the files of a project to services that are ready to start.
 
-use anyhow::{Context, ensure};
 use nova_build::BuildOutput;
 use nova_images::store::Image;
 use nova_local::home::Home;
@@ -11,6 +10,7 @@ use nova_local_client::{LocalNode, check_tools, create_host_paths, emulation, li
 use sha2::{Digest, Sha256};
 
 use crate::approval::{NewAccess, PendingApproval};
+use crate::error::ComposeError;
 use crate::event::{Event, Observer};
 use crate::ownership::{self, ProjectLock};
 use crate::project::{PlanOptions, PlannedService, Project};
@@ -53,9 +53,9 @@ impl<'a> Plan<'a> {
         observer: &'a dyn Observer,
         selector: &ProjectSelector,
         options: PlanOptions,
-    ) -> anyhow::Result<Self> {
+    ) -> Result<Self, ComposeError> {
         let SelectedProject { project, file } = selector.open(node.home())?;
-        let mut services = project.plan(node, &options).with_context(|| format!("cannot use {}", file.display()))?;
+        let mut services = project.plan(node, &options).map_err(ComposeError::in_project(&file))?;
         ports::avoid_privileged(&mut services, observer);
 
         let approval = PendingApproval::new(node.home(), &project, &services)?;
@@ -69,7 +69,7 @@ impl<'a> Plan<'a> {
     }
 
     /// Records that the user has agreed to the plan's access.
-    pub fn approve(self) -> anyhow::Result<ApprovedPlan<'a>> {
+    pub fn approve(self) -> Result<ApprovedPlan<'a>, ComposeError> {
         let plan = self.contents;
         self.approval.record(plan.node.home(), &plan.project, &plan.services)?;
         Ok(plan)
@@ -78,7 +78,7 @@ impl<'a> Plan<'a> {
 
 impl ApprovedPlan<'_> {
     /// Pulls and builds the images, checks the host, and stops the outdated services whose ports are needed.
-    pub fn prepare(mut self, build_output: &mut BuildOutput<'_>) -> anyhow::Result<ReadyProject> {
+    pub fn prepare(mut self, build_output: &mut BuildOutput<'_>) -> Result<ReadyProject, ComposeError> {
         let home = self.node.home();
         for warning in warnings(&self.project, &self.services, records::list(home)?) {
             self.observer.report(Event::Warning(&warning));
@@ -128,7 +128,7 @@ impl ReadyProject {
 }
 
 /// Makes the checks of the host that need no image.
-fn check_before_pull(node: &LocalNode, project: &Project, plan: &[PlannedService]) -> anyhow::Result<()> {
+fn check_before_pull(node: &LocalNode, project: &Project, plan: &[PlannedService]) -> Result<(), ComposeError> {
     check_volumes(node.home(), project, plan)?;
 
     let existing = records::list(node.home())?;
@@ -163,7 +163,7 @@ fn check_before_stop(
     project: &Project,
     plan: &[PlannedService],
     existing: &[Workload],
-) -> anyhow::Result<()> {
+) -> Result<(), ComposeError> {
     let workloads: Vec<_> = plan.iter().map(|planned| &planned.draft.workload).collect();
     if let Some(first) = workloads.first() {
         peers::check_rule_count(first, &workloads)?;
@@ -182,7 +182,7 @@ fn check_before_stop(
 }
 
 /// Checks that the external volumes in use exist, and that no other belongs to another project.
-fn check_volumes(home: &Home, project: &Project, plan: &[PlannedService]) -> anyhow::Result<()> {
+fn check_volumes(home: &Home, project: &Project, plan: &[PlannedService]) -> Result<(), ComposeError> {
     let mut missing = Vec::new();
     for volume in project.volumes().values() {
         let name = &volume.name;
@@ -195,16 +195,18 @@ fn check_volumes(home: &Home, project: &Project, plan: &[PlannedService]) -> any
         }
     }
 
-    ensure!(
-        missing.is_empty(),
-        "external volumes are missing: remove `external`, or run\n  nova volume create {}",
-        missing.join(" ")
-    );
+    if !missing.is_empty() {
+        return Err(ComposeError::MissingVolumes { missing });
+    }
     Ok(())
 }
 
 /// Returns the keys of the services that have a health check.
-fn apply_images(node: &LocalNode, plan: &mut [PlannedService], images: &images::Images) -> anyhow::Result<Vec<String>> {
+fn apply_images(
+    node: &LocalNode,
+    plan: &mut [PlannedService],
+    images: &images::Images,
+) -> Result<Vec<String>, ComposeError> {
     let mut with_healthcheck = Vec::new();
     for planned in &mut *plan {
         let image = &images[&planned.draft.workload.image_name];
@@ -214,10 +216,9 @@ fn apply_images(node: &LocalNode, plan: &mut [PlannedService], images: &images::
     }
 
     for (key, dependency) in plan.iter().flat_map(|planned| &planned.service.depends_on) {
-        ensure!(
-            dependency.condition != Condition::Healthy || with_healthcheck.contains(key),
-            "cannot wait for {key} to be healthy: add a `healthcheck` to it, or use `service_started`"
-        );
+        if dependency.condition == Condition::Healthy && !with_healthcheck.contains(key) {
+            return Err(ComposeError::NoHealthcheck { key: key.clone() });
+        }
     }
     Ok(with_healthcheck)
 }
@@ -227,7 +228,7 @@ fn apply_image(
     node: &LocalNode,
     PlannedService { service, draft, .. }: &mut PlannedService,
     image: &Image,
-) -> anyhow::Result<bool> {
+) -> Result<bool, ComposeError> {
     nova_local_client::apply_image(node, &mut draft.workload, image)?;
     for mount in &mut draft.workload.guest.mounts {
         mount.shared |= service.lends_volumes && mount.volume.as_deref().is_some_and(volume::is_anonymous);

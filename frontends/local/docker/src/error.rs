@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 use std::io;
+use std::path::PathBuf;
 
 use axum::Json;
 use axum::http::StatusCode;
@@ -19,6 +20,32 @@ pub(crate) type Result<T, E = ApiError> = std::result::Result<T, E>;
 pub struct ApiError {
     pub(crate) status: StatusCode,
     message: String,
+}
+
+/// A failure to start or to run a server.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    #[error("invalid --name: start with a letter, and use at most {max_len} of a-z, 0-9 and -")]
+    InvalidName { max_len: usize },
+    #[error("the server {name} is already running: stop it, or choose another --name")]
+    AlreadyRunning { name: String },
+    #[error("failed to listen on {path}: {cause}")]
+    Listen { path: PathBuf, cause: io::Error },
+    #[error("failed to read {path}; repair or delete it: {cause}")]
+    DamagedRecord { path: PathBuf, cause: serde_json::Error },
+    #[error(
+        "containers from an earlier run exceed these flags: {cause}\nadd the missing flag, undo a `nova allow` with \
+         `nova revoke`, choose another --name, or delete them and their files with `nova rm -f {names}`"
+    )]
+    ExceedsCeiling { cause: ApiError, names: String },
+    #[error(transparent)]
+    Request(#[from] ApiError),
+    #[error(transparent)]
+    State(#[from] StateError),
+    #[error(transparent)]
+    Node(#[from] nova_local_api::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
 }
 
 impl ApiError {
@@ -77,12 +104,6 @@ impl From<nova_local_api::Error> for ApiError {
             ErrorCode::Internal => StatusCode::INTERNAL_SERVER_ERROR,
         };
         Self::new(status, error)
-    }
-}
-
-impl From<anyhow::Error> for ApiError {
-    fn from(error: anyhow::Error) -> Self {
-        Self::internal(error)
     }
 }
 

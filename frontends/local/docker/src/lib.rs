@@ -22,7 +22,7 @@ mod time;
 mod view;
 
 pub use self::ceiling::{Access, Ceiling, Limits, PublishRange, RegistryScope, Share};
-pub use self::error::ApiError;
+pub use self::error::{ApiError, ServeError};
 pub use self::listener::Listener;
 pub use self::server::ServerOutput;
 pub use self::spec::ContainerRequest;

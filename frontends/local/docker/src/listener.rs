@@ -7,7 +7,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
 use axum::Router;
 use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
@@ -20,6 +19,7 @@ use nova_local_client::LocalNode;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::ceiling::Ceiling;
+use crate::error::ServeError;
 use crate::routes;
 use crate::server::{Server, ServerOutput};
 
@@ -44,23 +44,24 @@ impl Listener {
     ///
     /// # Errors
     /// Fails if a server with this name is running, or has containers that exceed `ceiling`.
-    pub fn bind(node: LocalNode, name: &str, ceiling: Ceiling, output: ServerOutput) -> anyhow::Result<Self> {
-        ensure!(
-            name.len() <= MAX_NAME_LEN && names::parse(name).is_ok(),
-            "invalid --name: start with a letter, and use at most {MAX_NAME_LEN} of a-z, 0-9 and -"
-        );
+    pub fn bind(node: LocalNode, name: &str, ceiling: Ceiling, output: ServerOutput) -> Result<Self, ServeError> {
+        if name.len() > MAX_NAME_LEN || names::parse(name).is_err() {
+            return Err(ServeError::InvalidName { max_len: MAX_NAME_LEN });
+        }
 
         let dir = node.home().join("serve").join(name);
         DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
         let lock = File::open(&dir)?;
-        ensure!(lock.try_lock().is_ok(), "the server {name} is already running: stop it, or choose another --name");
+        if lock.try_lock().is_err() {
+            return Err(ServeError::AlreadyRunning { name: name.to_owned() });
+        }
 
         let server = Server::open(node, &dir, name, ceiling, output)?;
         server.check_existing()?;
 
         let path = dir.join("docker.sock");
         unless_missing(fs::remove_file(&path))?;
-        let socket = unix::listen(&path).with_context(|| format!("failed to listen on {}", path.display()))?;
+        let socket = unix::listen(&path).map_err(|cause| ServeError::Listen { path: path.clone(), cause })?;
         fs::set_permissions(&path, Permissions::from_mode(0o600))?;
 
         Ok(Self { server: server.into(), socket, path, _lock: lock })
@@ -72,7 +73,7 @@ impl Listener {
     }
 
     /// Serves requests until `SIGINT` or `SIGTERM`. Containers keep running.
-    pub fn run(self) -> anyhow::Result<()> {
+    pub fn run(self) -> Result<(), ServeError> {
         nova_daemon::privileges::raise_file_limit()?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -92,7 +93,7 @@ impl Listener {
     }
 }
 
-async fn serve(socket: Socket, router: Router) -> anyhow::Result<()> {
+async fn serve(socket: Socket, router: Router) -> Result<(), ServeError> {
     let listener = UnixListener::new(socket)?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;

@@ -6,19 +6,18 @@ use std::sync::{Arc, Mutex};
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::bail;
 use nova_build::DenialReporter;
 use nova_daemon::unix::UnixStream;
 use nova_images::store::{Image, normalize};
 use nova_local::client::{Client, Connection, StartPolicy};
-use nova_local::home::Home;
+use nova_local::home::{Home, StateError};
 use nova_local::volume;
 use nova_local_api::{ErrorCode, Event, EventKind, Inspect, List, Watch, WorkloadInfo};
 use nova_local_client::LocalNode;
 use tokio::sync::oneshot;
 
 use crate::ceiling::Ceiling;
-use crate::error::{ApiError, Result};
+use crate::error::{ApiError, Result, ServeError};
 use crate::state::{
     Container, ContainerEvent, ContainerRecord, EventLog, Execs, ImageNames, NetworkRecord, Table, VolumeRecord,
     canonical_name, lock,
@@ -77,7 +76,7 @@ impl Server {
         name: &str,
         ceiling: Ceiling,
         output: ServerOutput,
-    ) -> anyhow::Result<Self> {
+    ) -> Result<Self, ServeError> {
         let home = local.home();
         Ok(Self {
             name: name.to_owned(),
@@ -100,7 +99,7 @@ impl Server {
     }
 
     /// Fails if an earlier run with other flags has left a container through which requests could exceed the ceiling.
-    pub(crate) fn check_existing(&self) -> anyhow::Result<()> {
+    pub(crate) fn check_existing(&self) -> Result<(), ServeError> {
         let mut names = Vec::new();
         let mut cause = None;
         for WorkloadInfo { workload, .. } in self.workloads()? {
@@ -111,12 +110,7 @@ impl Server {
         }
 
         let Some(cause) = cause else { return Ok(()) };
-        bail!(
-            "containers from an earlier run exceed these flags: {cause}\n\
-             add the missing flag, undo a `nova allow` with `nova revoke`, choose another --name, or delete them and \
-             their files with `nova rm -f {}`",
-            names.join(" ")
-        )
+        Err(ServeError::ExceedsCeiling { cause, names: names.join(" ") })
     }
 
     /// Returns all containers, oldest first.
@@ -191,7 +185,7 @@ impl Server {
     }
 
     /// Subscribes to the node's events, and forgets the containers that were removed before that.
-    pub(crate) fn subscribe(&self) -> anyhow::Result<Option<Connection>> {
+    pub(crate) fn subscribe(&self) -> Result<Option<Connection>, ServeError> {
         let Some(reply) = self.node.open(Watch::default(), StartPolicy::UnlessStopped)? else { return Ok(None) };
 
         let _lock = lock(&self.creation_lock);
@@ -220,7 +214,7 @@ impl Server {
         }
     }
 
-    fn record_event(&self, Event { time, id, name, kind, .. }: Event) -> anyhow::Result<()> {
+    fn record_event(&self, Event { time, id, name, kind, .. }: Event) -> Result<(), ServeError> {
         let Some(container) = self.containers.get(&id) else { return Ok(()) };
         self.events.push(ContainerEvent { time, container: Arc::clone(&container), kind: kind.clone() });
 
@@ -231,7 +225,7 @@ impl Server {
         Ok(())
     }
 
-    fn forget(&self, container: &ContainerRecord) -> anyhow::Result<()> {
+    fn forget(&self, container: &ContainerRecord) -> Result<(), StateError> {
         lock(&self.attachments).remove(container.pod_uid());
         self.containers.remove(container.pod_uid())
     }

@@ -8,7 +8,6 @@ use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
 use nova_agent::guest::JailedTools;
 use nova_images::blobs::BlobCache;
 use nova_images::flatten::Tree;
@@ -20,7 +19,7 @@ use oci_spec::image::{Arch, Descriptor, Os};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
-use crate::error::is_disk_full;
+use crate::error::{ContentError, ImageError, PlatformError};
 use crate::progress::{LayerProgress, PullEvent, Reporter};
 
 /// The limit of containerd and of the reference registry for manifests, doubled for long build histories.
@@ -37,10 +36,10 @@ pub(crate) const BUFFER_BYTES: usize = 1 << 16;
 /// A registry, directory or archive.
 pub(crate) trait Source: Sync {
     /// Opens a blob, without verifying it.
-    fn open(&self, blob: &Blob) -> anyhow::Result<Box<dyn Read + '_>>;
+    fn open(&self, blob: &Blob) -> Result<Box<dyn Read + '_>, ImageError>;
 
     /// Like [`Self::open`], for a manifest or an index.
-    fn open_manifest(&self, blob: &Blob) -> anyhow::Result<Box<dyn Read + '_>> {
+    fn open_manifest(&self, blob: &Blob) -> Result<Box<dyn Read + '_>, ImageError> {
         self.open(blob)
     }
 
@@ -51,7 +50,7 @@ pub(crate) trait Source: Sync {
         cache: &BlobCache,
         staging: &Staging,
         progress: LayerProgress<'_>,
-    ) -> anyhow::Result<ImageDigest> {
+    ) -> Result<ImageDigest, ImageError> {
         let path = staging.path().join(format!("layer-{}", progress.layer));
         let input = progress.track(self.open(blob)?.take(blob.size), 0);
         let digest = copy_hashed(input, FloorWriter::new(staging.path(), File::create(&path)?))?;
@@ -107,44 +106,43 @@ struct Layer {
 }
 
 impl Blob {
-    fn new(descriptor: &Descriptor) -> anyhow::Result<Self> {
+    fn new(descriptor: &Descriptor) -> Result<Self, ContentError> {
         let digest = ImageDigest::new(descriptor.digest().to_string())?;
         let path = format!("blobs/{}", digest.as_str().replace(':', "/"));
         Ok(Self { path, digest: Some(digest), size: descriptor.size() })
     }
 
     /// Reads and verifies a JSON document.
-    fn read(&self, reader: impl Read) -> anyhow::Result<Vec<u8>> {
+    fn read(&self, reader: impl Read) -> Result<Vec<u8>, ImageError> {
         let bytes = read_document(reader)?;
         self.verify(&sha256(&bytes))?;
         Ok(bytes)
     }
 
-    pub(crate) fn verify(&self, actual: &ImageDigest) -> anyhow::Result<()> {
+    pub(crate) fn verify(&self, actual: &ImageDigest) -> Result<(), ImageError> {
         match &self.digest {
-            Some(digest) if digest != actual => bail!("a blob does not match its digest {digest}"),
+            Some(digest) if digest != actual => Err(ContentError::Digest { digest: digest.clone() }.into()),
             _ => Ok(()),
         }
     }
 }
 
 impl Document {
-    pub(crate) fn parse(json: &[u8]) -> anyhow::Result<Self> {
-        serde_json::from_slice(json).context("invalid manifest")
+    pub(crate) fn parse(json: &[u8]) -> Result<Self, ContentError> {
+        serde_json::from_slice(json).map_err(|cause| ContentError::InvalidManifest { cause })
     }
 
     /// Follows indexes to the manifest for this host.
-    pub(crate) fn resolve(mut self, source: &dyn Source) -> anyhow::Result<Manifest> {
+    pub(crate) fn resolve(mut self, source: &dyn Source) -> Result<Manifest, ImageError> {
         for _ in 0..MAX_INDEX_DEPTH {
             if let Some(config) = &self.config {
                 let config = Blob::new(config)?;
-                let layers = self.layers.iter().flatten().map(Blob::new).collect::<anyhow::Result<_>>()?;
-                let id = config.digest.clone().context("no image ID")?;
+                let layers = self.layers.iter().flatten().map(Blob::new).collect::<Result<_, _>>()?;
+                let id = config.digest.clone().ok_or(ContentError::NoId)?;
                 return Ok(Manifest { id, config, layers });
             }
 
-            let manifests =
-                self.manifests.context("unsupported manifest format; push the image with a current tool")?;
+            let manifests = self.manifests.ok_or(ContentError::UnsupportedManifest)?;
             let descriptor = select_platform(&manifests)?;
             let blob = Blob::new(descriptor)?;
 
@@ -153,12 +151,12 @@ impl Document {
             self = Self::parse(&json)?;
         }
 
-        bail!("the image's indexes are nested too deeply")
+        Err(ContentError::DeepIndexes.into())
     }
 }
 
 /// Selects the entry for this host. The lowest variant runs on every CPU; an entry without a platform is a last resort.
-fn select_platform(manifests: &[Descriptor]) -> anyhow::Result<&Descriptor> {
+fn select_platform(manifests: &[Descriptor]) -> Result<&Descriptor, ContentError> {
     let platforms = || manifests.iter().filter_map(|entry| Some((entry, entry.platform().as_ref()?)));
     let native = platforms().filter(|(_, platform)| is_native(platform.os(), platform.architecture()));
     if let Some((entry, _)) = native.min_by_key(|(_, platform)| platform.variant()) {
@@ -171,7 +169,7 @@ fn select_platform(manifests: &[Descriptor]) -> anyhow::Result<&Descriptor> {
     let names = platforms().map(|(_, platform)| format!("{}/{}", platform.os(), platform.architecture()));
     // Attestations have this platform.
     let names: Vec<_> = names.filter(|name| name != "unknown/unknown").collect();
-    Err(wrong_platform(&names.join(", ")))
+    Err(ContentError::Platform { platforms: names.join(", ") })
 }
 
 fn is_native(os: &Os, architecture: &Arch) -> bool {
@@ -179,16 +177,11 @@ fn is_native(os: &Os, architecture: &Arch) -> bool {
 }
 
 /// Parses `--platform`, which can only confirm the host's.
-pub fn parse_platform(text: &str) -> Result<String, String> {
+pub fn parse_platform(text: &str) -> Result<String, PlatformError> {
     let host = format!("linux/{}", Arch::default());
     // Every arm64 CPU has this variant, and Docker prints it as part of the platform.
     let text = if text == "linux/arm64/v8" { "linux/arm64" } else { text };
-    if text == host { Ok(host) } else { Err(format!("this host runs only {host}")) }
-}
-
-fn wrong_platform(platforms: &str) -> anyhow::Error {
-    let host = format!("linux/{}", Arch::default());
-    anyhow::anyhow!("the image is for {platforms}, but this host is {host}; build it with `--platform {host}`")
+    if text == host { Ok(host) } else { Err(PlatformError) }
 }
 
 /// Adds the image to the store. `source` must supply all of it, even if the store already has it.
@@ -197,10 +190,11 @@ pub(crate) fn import(
     source: &dyn Source,
     manifest: &Manifest,
     reporter: Reporter<'_>,
-) -> anyhow::Result<()> {
+) -> Result<(), ImageError> {
     let result = verify_and_add(store, source, manifest, reporter);
 
-    let min_age = if result.as_ref().is_err_and(is_disk_full) { Duration::ZERO } else { UNUSED_BLOB_LIFETIME };
+    let min_age =
+        if result.as_ref().is_err_and(ImageError::is_disk_full) { Duration::ZERO } else { UNUSED_BLOB_LIFETIME };
     if let Err(error) = store.collect_garbage(min_age) {
         reporter.report(PullEvent::Warning(&format!("failed to delete unused layers: {error}")));
     }
@@ -213,17 +207,22 @@ fn verify_and_add(
     source: &dyn Source,
     manifest: &Manifest,
     reporter: Reporter<'_>,
-) -> anyhow::Result<()> {
+) -> Result<(), ImageError> {
     let reader = source.open(&manifest.config)?;
     let config = manifest.config.read(reader)?;
-    let Contents { architecture, os, rootfs } = serde_json::from_slice(&config).context("not a container image")?;
+    let Contents { architecture, os, rootfs } =
+        serde_json::from_slice(&config).map_err(|cause| ContentError::InvalidConfig { cause })?;
     if !is_native(&os, &architecture) {
-        return Err(wrong_platform(&format!("{os}/{architecture}")));
+        return Err(ContentError::Platform { platforms: format!("{os}/{architecture}") }.into());
     }
 
     let diff_ids = rootfs.diff_ids.unwrap_or_default();
-    ensure!(diff_ids.len() == manifest.layers.len(), "the manifest and the configuration list different layers");
-    ensure!(diff_ids.len() <= MAX_LAYERS, "the image has more than {MAX_LAYERS} layers");
+    if diff_ids.len() != manifest.layers.len() {
+        return Err(ContentError::LayerCount.into());
+    }
+    if diff_ids.len() > MAX_LAYERS {
+        return Err(ContentError::TooManyLayers { max: MAX_LAYERS }.into());
+    }
 
     let staging = store.stage()?;
     let cache = store.blobs()?;
@@ -231,11 +230,11 @@ fn verify_and_add(
     reporter.report(PullEvent::Started { sizes: &sizes });
 
     let layers = in_parallel(diff_ids.len(), |layer| {
-        let context = || format!("layer {}", layer + 1);
+        let in_layer = |cause| ImageError::Layer { number: layer + 1, cause: Box::new(cause) };
         let progress = LayerProgress { reporter, layer };
 
-        let digest = source.cache_layer(&manifest.layers[layer], &cache, &staging, progress).with_context(context)?;
-        let tar = unpack(&cache, &digest, &diff_ids[layer], &staging).with_context(context)?;
+        let digest = source.cache_layer(&manifest.layers[layer], &cache, &staging, progress).map_err(in_layer)?;
+        let tar = unpack(&cache, &digest, &diff_ids[layer], &staging).map_err(in_layer)?;
         reporter.report(PullEvent::Verified { layer });
         Ok(Layer { digest, tar })
     })?;
@@ -251,25 +250,32 @@ fn verify_and_add(
     Ok(store.set_layers(&staging, &manifest.id, &digests)?)
 }
 
-fn flatten(layers: Vec<Layer>) -> anyhow::Result<Tree<File>> {
+fn flatten(layers: Vec<Layer>) -> Result<Tree<File>, ImageError> {
     let mut tree = Tree::new();
     for (index, layer) in layers.into_iter().enumerate() {
-        tree.apply(layer.tar).with_context(|| format!("layer {} is invalid", index + 1))?;
+        tree.apply(layer.tar).map_err(|cause| ContentError::InvalidLayer { number: index + 1, cause })?;
     }
 
     Ok(tree)
 }
 
 /// Returns the uncompressed form of a verified blob, and checks it against the diff ID.
-fn unpack(cache: &BlobCache, digest: &ImageDigest, diff_id: &ImageDigest, staging: &Staging) -> anyhow::Result<File> {
-    let blob = cache.open(digest)?.context("it was deleted from the cache; try again")?;
+fn unpack(
+    cache: &BlobCache,
+    digest: &ImageDigest,
+    diff_id: &ImageDigest,
+    staging: &Staging,
+) -> Result<File, ImageError> {
+    let blob = cache.open(digest)?.ok_or(ImageError::Evicted)?;
     if digest == diff_id {
         return Ok(blob);
     }
 
     let tar = tempfile::tempfile_in(staging.path())?;
     let unpacked = copy_hashed(decompress(blob)?, FloorWriter::new(staging.path(), &tar))?;
-    ensure!(unpacked == *diff_id, "its contents do not match the diff ID {diff_id}");
+    if unpacked != *diff_id {
+        return Err(ContentError::DiffId { diff_id: diff_id.clone() }.into());
+    }
     Ok(tar)
 }
 
@@ -303,10 +309,12 @@ pub fn decompress<'a>(mut reader: impl Read + 'a) -> io::Result<Box<dyn Read + '
 }
 
 /// Reads a manifest, index or configuration.
-pub(crate) fn read_document(reader: impl Read) -> anyhow::Result<Vec<u8>> {
+pub(crate) fn read_document(reader: impl Read) -> Result<Vec<u8>, ImageError> {
     let mut bytes = Vec::new();
     reader.take(MAX_DOCUMENT_BYTES + 1).read_to_end(&mut bytes)?;
-    ensure!(bytes.len() as u64 <= MAX_DOCUMENT_BYTES, "a manifest or configuration exceeds {MAX_DOCUMENT_BYTES} bytes");
+    if bytes.len() as u64 > MAX_DOCUMENT_BYTES {
+        return Err(ContentError::LargeDocument { max: MAX_DOCUMENT_BYTES }.into());
+    }
     Ok(bytes)
 }
 
@@ -316,7 +324,10 @@ pub fn sha256(bytes: &[u8]) -> ImageDigest {
 }
 
 /// Runs `job` for each index on a few threads. No job starts after one has failed.
-fn in_parallel<T: Send>(count: usize, job: impl Fn(usize) -> anyhow::Result<T> + Sync) -> anyhow::Result<Vec<T>> {
+fn in_parallel<T: Send>(
+    count: usize,
+    job: impl Fn(usize) -> Result<T, ImageError> + Sync,
+) -> Result<Vec<T>, ImageError> {
     let next = AtomicUsize::new(0);
     let (sender, receiver) = std::sync::mpsc::channel();
 

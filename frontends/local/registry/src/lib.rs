@@ -20,7 +20,9 @@ mod retry;
 mod tls;
 mod transport;
 
-pub use self::error::{PullError, PullErrorKind, describe};
+pub use self::error::{
+    ArchiveError, ContentError, ImageError, NameError, PlatformError, PullError, PullErrorKind, RegistryError, describe,
+};
 pub use self::import::{decompress, parse_platform, sha256};
 pub use self::local::{spool, spool_decompressed};
 pub use self::login::Login;
@@ -28,3 +30,4 @@ pub use self::names::{find_by_id, parse_tag, source, stored_name, tag};
 pub use self::progress::{NoProgress, PullEvent, PullProgress};
 pub use self::pull::{PullPolicy, PulledImage, Puller, import_untrusted, pull_from_registry};
 pub use self::remote::parse_name;
+pub use self::transport::TransportError;

@@ -6,7 +6,6 @@ use std::io::{self, BufWriter, Read, Seek, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail, ensure};
 use nova_images::flatten::clean;
 use nova_images::space::FloorWriter;
 use nova_images::store::{ImageStore, normalize};
@@ -16,6 +15,7 @@ use oci_spec::distribution::Reference;
 use oci_spec::image::{ANNOTATION_REF_NAME, Descriptor};
 use serde::Deserialize;
 
+use crate::error::{ArchiveError, ImageError};
 use crate::import::{BUFFER_BYTES, Blob, Document, Manifest, Source, decompress, import, read_document, sha256};
 use crate::progress::Reporter;
 
@@ -25,7 +25,6 @@ const ARCHIVE_SUFFIXES: [&str; 4] = [".tar", ".tar.gz", ".tgz", ".tar.zst"];
 const ANNOTATION_IMAGE_NAME: &str = "io.containerd.image.name";
 /// Bounds the memory for an archive's index. An image has a few members per layer.
 const MAX_ARCHIVE_HEADERS: usize = 100_000;
-const DAMAGED: &str = "it is truncated or not a tar archive; save or copy it again";
 
 /// A directory or archive, and an image in it.
 pub(crate) struct LocalImage {
@@ -75,11 +74,12 @@ impl LocalImage {
         store: &ImageStore,
         shared: &SharedPaths,
         reporter: Reporter<'_>,
-    ) -> anyhow::Result<(ImageDigest, Vec<String>)> {
+    ) -> Result<(ImageDigest, Vec<String>), ImageError> {
         let selector = Selector { tag: self.tag.as_deref() };
         if self.path.is_dir() {
             let layout = Layout(&self.path, shared);
-            let index = layout.file("index.json").context("not an OCI layout")?;
+            let index =
+                layout.file("index.json").map_err(|cause| ArchiveError::NotLayout { cause: Box::new(cause) })?;
             let manifest = selector.select_from_index(index, &layout)?;
             import_if_missing(store, &layout, &manifest, reporter)?;
             return Ok((manifest.id, Vec::new()));
@@ -100,7 +100,7 @@ pub(crate) fn import_archive(
     store: &ImageStore,
     file: File,
     reporter: Reporter<'_>,
-) -> anyhow::Result<(ImageDigest, Vec<String>)> {
+) -> Result<(ImageDigest, Vec<String>), ImageError> {
     let archive = Archive::open(file, store)?;
     let (manifest, tags) = Selector { tag: None }.select_from_archive(&archive)?;
 
@@ -109,7 +109,10 @@ pub(crate) fn import_archive(
 }
 
 /// Returns an unnamed file in the store with the data that `produce` writes.
-pub fn spool(store: &ImageStore, produce: impl FnOnce(&mut dyn Write) -> anyhow::Result<()>) -> anyhow::Result<File> {
+pub fn spool<E: From<io::Error>>(
+    store: &ImageStore,
+    produce: impl FnOnce(&mut dyn Write) -> Result<(), E>,
+) -> Result<File, E> {
     let staging = store.stage()?;
     let mut file = tempfile::tempfile_in(staging.path())?;
 
@@ -123,8 +126,8 @@ pub fn spool(store: &ImageStore, produce: impl FnOnce(&mut dyn Write) -> anyhow:
 }
 
 /// Like [`spool`], with the decompressed contents of `input`.
-pub fn spool_decompressed(store: &ImageStore, input: impl Read) -> anyhow::Result<File> {
-    spool(store, |output| Ok(io::copy(&mut decompress(input)?, output).map(drop)?))
+pub fn spool_decompressed(store: &ImageStore, input: impl Read) -> io::Result<File> {
+    spool(store, |output| io::copy(&mut decompress(input)?, output).map(drop))
 }
 
 fn import_if_missing(
@@ -132,7 +135,7 @@ fn import_if_missing(
     source: &dyn Source,
     manifest: &Manifest,
     reporter: Reporter<'_>,
-) -> anyhow::Result<()> {
+) -> Result<(), ImageError> {
     if store.layers(&manifest.id)?.is_some() { Ok(()) } else { import(store, source, manifest, reporter) }
 }
 
@@ -142,16 +145,16 @@ struct Selector<'a> {
 }
 
 impl Selector<'_> {
-    fn select_from_archive(&self, archive: &Archive) -> anyhow::Result<(Manifest, Vec<String>)> {
+    fn select_from_archive(&self, archive: &Archive) -> Result<(Manifest, Vec<String>), ImageError> {
         // Since version 25, Docker writes both. Its index may list platforms that the archive lacks.
         match (archive.member("manifest.json"), archive.member("index.json")) {
             (Ok(manifest), _) => self.select_from_docker(manifest, archive),
             (_, Ok(index)) => Ok((self.select_from_index(index, archive)?, Vec::new())),
-            _ => bail!("the archive has no manifest; create it with `docker save`, not `docker export`"),
+            _ => Err(ArchiveError::NoManifest.into()),
         }
     }
 
-    fn select_from_index(&self, index: impl Read, source: &dyn Source) -> anyhow::Result<Manifest> {
+    fn select_from_index(&self, index: impl Read, source: &dyn Source) -> Result<Manifest, ImageError> {
         let json = read_document(index)?;
         let mut index = Document::parse(&json)?;
 
@@ -160,7 +163,11 @@ impl Selector<'_> {
         index.resolve(source)
     }
 
-    fn select_from_docker(&self, manifest: impl Read, archive: &Archive) -> anyhow::Result<(Manifest, Vec<String>)> {
+    fn select_from_docker(
+        &self,
+        manifest: impl Read,
+        archive: &Archive,
+    ) -> Result<(Manifest, Vec<String>), ImageError> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
         struct Entry {
@@ -170,16 +177,21 @@ impl Selector<'_> {
         }
 
         let json = read_document(manifest)?;
-        let entries = serde_json::from_slice(&json).context("invalid manifest.json")?;
+        let entries = serde_json::from_slice(&json).map_err(|cause| ArchiveError::InvalidManifest { cause })?;
         let mut entries = self.select(entries, |entry: &Entry| entry.repo_tags.clone().unwrap_or_default())?;
-        ensure!(entries.len() == 1, "the archive has several images without distinct names; save only one");
+        if entries.len() != 1 {
+            return Err(ArchiveError::SeveralImages.into());
+        }
+
         let entry = entries.remove(0);
 
         let config = archive.member(&entry.config)?;
         let id = sha256(&read_document(config)?);
         let stem = Path::new(&entry.config).file_stem().unwrap_or_default();
         let named = ImageDigest::new(format!("sha256:{}", stem.display()));
-        ensure!(named.is_err() || named.as_ref() == Ok(&id), "the configuration does not match its digest");
+        if named.is_ok_and(|named| named != id) {
+            return Err(ArchiveError::ConfigDigest.into());
+        }
 
         let mut layers = Vec::new();
         for path in entry.layers.unwrap_or_default() {
@@ -195,8 +207,10 @@ impl Selector<'_> {
     }
 
     /// Keeps the entries with the requested tag. Without one, all must have the same tags, or else `latest` is used.
-    fn select<T>(&self, mut entries: Vec<T>, tags: impl Fn(&T) -> Vec<String>) -> anyhow::Result<Vec<T>> {
-        ensure!(!entries.is_empty(), "it contains no image");
+    fn select<T>(&self, mut entries: Vec<T>, tags: impl Fn(&T) -> Vec<String>) -> Result<Vec<T>, ArchiveError> {
+        if entries.is_empty() {
+            return Err(ArchiveError::NoImage);
+        }
         if self.tag.is_none() && entries.iter().all(|entry| tags(entry) == tags(&entries[0])) {
             return Ok(entries);
         }
@@ -204,7 +218,9 @@ impl Selector<'_> {
         let wanted = self.tag.unwrap_or("latest");
         let available = entries.iter().flat_map(&tags).collect::<Vec<_>>().join(", ");
         entries.retain(|entry| tags(entry).iter().any(|tag| normalize(tag) == normalize(wanted)));
-        ensure!(!entries.is_empty(), "it has no image {wanted:?}; append `:` and one of these names: {available}");
+        if entries.is_empty() {
+            return Err(ArchiveError::UnknownTag { wanted: wanted.to_owned(), available });
+        }
         Ok(entries)
     }
 }
@@ -218,13 +234,13 @@ fn annotated_tags(entry: &Descriptor) -> Vec<String> {
 struct Layout<'a>(&'a Path, &'a SharedPaths);
 
 impl Layout<'_> {
-    fn file(&self, name: &str) -> anyhow::Result<File> {
+    fn file(&self, name: &str) -> Result<File, ArchiveError> {
         open_regular(&self.0.join(name), self.1)
     }
 }
 
 impl Source for Layout<'_> {
-    fn open(&self, blob: &Blob) -> anyhow::Result<Box<dyn Read + '_>> {
+    fn open(&self, blob: &Blob) -> Result<Box<dyn Read + '_>, ImageError> {
         Ok(Box::new(self.file(&blob.path)?))
     }
 }
@@ -237,15 +253,15 @@ struct Archive {
 }
 
 impl Archive {
-    fn open(mut file: File, store: &ImageStore) -> anyhow::Result<Self> {
+    fn open(mut file: File, store: &ImageStore) -> Result<Self, ImageError> {
         let mut magic = [0; 5];
         if file.read_exact_at(&mut magic, 257).is_err() || magic != *b"ustar" {
-            file = spool_decompressed(store, &file).context(DAMAGED)?;
+            file = spool_decompressed(store, &file).map_err(|cause| ArchiveError::Decompress { cause })?;
         }
 
         match Self::index(&file) {
             Ok(members) if !members.is_empty() => Ok(Self { file, members }),
-            _ => bail!(DAMAGED),
+            _ => Err(ArchiveError::Damaged.into()),
         }
     }
 
@@ -284,21 +300,21 @@ impl Archive {
         Ok(members)
     }
 
-    fn blob(&self, path: String, digest: Option<ImageDigest>) -> anyhow::Result<Blob> {
+    fn blob(&self, path: String, digest: Option<ImageDigest>) -> Result<Blob, ArchiveError> {
         let size = self.member(&path)?.remaining;
         Ok(Blob { path, digest, size })
     }
 
-    fn member(&self, name: &str) -> anyhow::Result<Member<'_>> {
+    fn member(&self, name: &str) -> Result<Member<'_>, ArchiveError> {
         let Some(&(offset, remaining)) = self.members.get(&clean(name.as_ref())) else {
-            bail!("the archive has no file {name:?}");
+            return Err(ArchiveError::NoMember { name: name.to_owned() });
         };
         Ok(Member { file: &self.file, offset, remaining })
     }
 }
 
 impl Source for Archive {
-    fn open(&self, blob: &Blob) -> anyhow::Result<Box<dyn Read + '_>> {
+    fn open(&self, blob: &Blob) -> Result<Box<dyn Read + '_>, ImageError> {
         Ok(Box::new(self.member(&blob.path)?))
     }
 }
@@ -321,10 +337,12 @@ impl Read for Member<'_> {
 }
 
 /// Refuses devices and FIFOs, which could block or never end.
-fn open_regular(path: &Path, shared: &SharedPaths) -> anyhow::Result<File> {
-    let context = || format!("failed to open {}", path.display());
-    let metadata = fs::metadata(path).with_context(context)?;
-    ensure!(metadata.is_file(), "{} is not a regular file", path.display());
+fn open_regular(path: &Path, shared: &SharedPaths) -> Result<File, ArchiveError> {
+    let unreadable = |cause| ArchiveError::Open { path: path.to_owned(), cause };
+    let metadata = fs::metadata(path).map_err(unreadable)?;
+    if !metadata.is_file() {
+        return Err(ArchiveError::NotRegular { path: path.to_owned() });
+    }
 
-    shared.open(path).with_context(context)
+    shared.open(path).map_err(unreadable)
 }

@@ -1,8 +1,8 @@
 //! The credentials of a pull.
 
+use std::io;
 use std::path::PathBuf;
 
-use anyhow::{Context, bail};
 use docker_credential::{CredentialRetrievalError, DockerCredential};
 use nova_daemon::files::unless_missing;
 use serde_json::Value;
@@ -30,9 +30,22 @@ pub enum Login {
     RegistryToken(Zeroizing<String>),
 }
 
+/// A failure to read the user's stored credentials.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LoginError {
+    #[error("failed to read Docker's config.json: {cause}")]
+    Config { cause: io::Error },
+    #[error("{helper} failed")]
+    HelperFailed { helper: String },
+    #[error("failed to run docker-credential-{helper}; add its directory to NOVA_PATH, since nova ignores PATH")]
+    HelperMissing { helper: String },
+    #[error("{}", .0.to_string().to_lowercase())]
+    Retrieval(CredentialRetrievalError),
+}
+
 impl Login {
     /// Replaces [`Self::DockerConfig`] with the user's credentials for `registry`.
-    pub(crate) fn resolve(&self, registry: &str) -> anyhow::Result<Self> {
+    pub(crate) fn resolve(&self, registry: &str) -> Result<Self, LoginError> {
         match self {
             Self::DockerConfig => from_docker_config(if registry == "docker.io" { DOCKER_HUB_KEY } else { registry }),
             given => Ok(given.clone()),
@@ -55,10 +68,10 @@ impl Login {
 }
 
 /// Reads Docker's `config.json`, or asks the credential helper that it names.
-fn from_docker_config(key: &str) -> anyhow::Result<Login> {
+fn from_docker_config(key: &str) -> Result<Login, LoginError> {
     use CredentialRetrievalError::{HelperCommunicationError, HelperFailure, NoCredentialConfigured};
 
-    let Some(config) = read_config().context("failed to read Docker's config.json")? else {
+    let Some(config) = read_config().map_err(|cause| LoginError::Config { cause })? else {
         return Ok(Login::Anonymous);
     };
 
@@ -70,16 +83,16 @@ fn from_docker_config(key: &str) -> anyhow::Result<Login> {
         Err(NoCredentialConfigured) => Ok(Login::Anonymous),
         Err(HelperFailure { stdout, .. }) if stdout.contains("credentials not found") => Ok(Login::Anonymous),
         // The helper's output may contain secrets.
-        Err(HelperFailure { helper, .. }) => bail!("{helper} failed"),
+        Err(HelperFailure { helper, .. }) => Err(LoginError::HelperFailed { helper }),
         Err(HelperCommunicationError) => {
             let helper = config["credHelpers"][key].as_str().or(config["credsStore"].as_str()).unwrap_or_default();
-            bail!("failed to run docker-credential-{helper}; add its directory to NOVA_PATH, since nova ignores PATH")
+            Err(LoginError::HelperMissing { helper: helper.to_owned() })
         }
-        Err(error) => bail!(error.to_string().to_lowercase()),
+        Err(error) => Err(LoginError::Retrieval(error)),
     }
 }
 
-fn read_config() -> anyhow::Result<Option<Value>> {
+fn read_config() -> io::Result<Option<Value>> {
     let default_dir = std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".docker"));
     let Some(dir) = std::env::var_os("DOCKER_CONFIG").map(PathBuf::from).or(default_dir) else { return Ok(None) };
     let Some(json) = unless_missing(std::fs::read(dir.join("config.json")))? else { return Ok(None) };

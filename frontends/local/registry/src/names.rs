@@ -2,19 +2,21 @@
 
 use std::io;
 
-use anyhow::{Context, ensure};
 use nova_images::store::{Image, ImageStore, NamedImage, normalize};
 use nova_local::profile::SHORT_ID_LEN;
 use nova_local::shares::SharedPaths;
 use nova_proto::ids::ImageDigest;
 use oci_spec::distribution::Reference;
 
+use crate::error::NameError;
 use crate::local::LocalImage;
 use crate::remote::parse_name;
 
 /// Validates `NAME[:TAG]`, and returns its short form.
-pub fn parse_tag(text: &str) -> anyhow::Result<String> {
-    ensure!(parse_name(text)?.digest().is_none(), "a tag cannot have a digest: write NAME[:TAG]");
+pub fn parse_tag(text: &str) -> Result<String, NameError> {
+    if parse_name(text)?.digest().is_some() {
+        return Err(NameError::TagWithDigest);
+    }
     Ok(normalize(text))
 }
 
@@ -36,8 +38,9 @@ pub fn stored_name(reference: &str) -> io::Result<String> {
 }
 
 /// Returns the origin of an image: its real path, or its repository without the tag and digest.
-pub fn source(reference: &str, shared: &SharedPaths) -> anyhow::Result<String> {
-    let local = LocalImage::parse(reference, shared).with_context(|| format!("cannot use the image {reference}"))?;
+pub fn source(reference: &str, shared: &SharedPaths) -> Result<String, NameError> {
+    let local = LocalImage::parse(reference, shared)
+        .map_err(|cause| NameError::Path { reference: reference.to_owned(), cause })?;
     if let Some(local) = local {
         return Ok(local.name());
     }
@@ -49,7 +52,7 @@ pub fn source(reference: &str, shared: &SharedPaths) -> anyhow::Result<String> {
 }
 
 /// Returns the image whose ID starts with `reference`.
-pub fn find_by_id(store: &ImageStore, reference: &str) -> anyhow::Result<Option<Image>> {
+pub fn find_by_id(store: &ImageStore, reference: &str) -> Result<Option<Image>, NameError> {
     let hex = reference.strip_prefix("sha256:").unwrap_or(reference);
     if hex.len() < SHORT_ID_LEN || !hex.bytes().all(|digit| digit.is_ascii_hexdigit()) {
         return Ok(None);
@@ -57,7 +60,9 @@ pub fn find_by_id(store: &ImageStore, reference: &str) -> anyhow::Result<Option<
 
     let mut ids = store.ids()?;
     ids.retain(|id| id.as_str().starts_with(&format!("sha256:{hex}")));
-    ensure!(ids.len() <= 1, "several IDs start with {hex}: see `nova images --json`");
+    if ids.len() > 1 {
+        return Err(NameError::AmbiguousId { hex: hex.to_owned() });
+    }
 
     let Some(id) = ids.first() else { return Ok(None) };
     Ok(store.find(id.as_str())?)

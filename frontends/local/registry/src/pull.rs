@@ -3,13 +3,12 @@
 use std::fs::File;
 use std::io::Read;
 
-use anyhow::{Context, bail, ensure};
 use nova_images::store::{Image, ImageStore, NamedImage, normalize};
 use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
 use nova_proto::ids::ImageDigest;
 
-use crate::error::PullError;
+use crate::error::{ImageError, PullError};
 use crate::local::{self, LocalImage, spool_decompressed};
 use crate::login::Login;
 use crate::names::find_by_id;
@@ -53,7 +52,7 @@ impl<'a> Puller<'a> {
     pub fn ensure(&self, shared: &SharedPaths, reference: &str, policy: PullPolicy) -> Result<Image, PullError> {
         match self.fetch(shared, reference, policy) {
             Ok(pulled) => Ok(pulled.image),
-            Err(error) => Err(PullError::new(self.home, reference, &error)),
+            Err(error) => Err(PullError::new(self.home, reference, error)),
         }
     }
 
@@ -63,31 +62,33 @@ impl<'a> Puller<'a> {
 
         match self.fetch_named(name, None, &SharedPaths::default(), policy) {
             Ok(pulled) => Ok(pulled.image),
-            Err(error) => Err(PullError::new(self.home, name, &error)),
+            Err(error) => Err(PullError::new(self.home, name, error)),
         }
     }
 
     /// Pulls or imports an image, even if the store has its name.
     pub fn pull(&self, shared: &SharedPaths, reference: &str) -> Result<PulledImage, PullError> {
-        self.fetch(shared, reference, PullPolicy::Always).map_err(|error| PullError::new(self.home, reference, &error))
+        self.fetch(shared, reference, PullPolicy::Always).map_err(|error| PullError::new(self.home, reference, error))
     }
 
     /// Imports the archive in `input`, which may be compressed. `name` stands for it in messages.
     pub fn load(&self, name: &str, input: impl Read + Send) -> Result<PulledImage, PullError> {
-        self.import_stream(name, input).map_err(|error| PullError::new(self.home, name, &error))
+        self.import_stream(name, input).map_err(|error| PullError::new(self.home, name, error))
     }
 
-    fn import_stream(&self, name: &str, input: impl Read + Send) -> anyhow::Result<PulledImage> {
+    fn import_stream(&self, name: &str, input: impl Read + Send) -> Result<PulledImage, ImageError> {
         let store = self.home.images();
         let file = spool_decompressed(&store, input)?;
-        ensure!(file.metadata()?.len() > 0, "it is empty; name an image, or pipe an archive into this command");
+        if file.metadata()?.len() == 0 {
+            return Err(ImageError::EmptyInput);
+        }
 
         let progress = (self.start_progress)(name);
         let (id, tags) = local::import_archive(&store, file, &*progress)?;
         Ok(PulledImage { image: find_added(&store, &id)?, tags })
     }
 
-    fn fetch(&self, shared: &SharedPaths, reference: &str, policy: PullPolicy) -> anyhow::Result<PulledImage> {
+    fn fetch(&self, shared: &SharedPaths, reference: &str, policy: PullPolicy) -> Result<PulledImage, ImageError> {
         if let Some(image) = find_by_id(&self.home.images(), reference)? {
             return Ok(PulledImage { image, tags: Vec::new() });
         }
@@ -102,7 +103,7 @@ impl<'a> Puller<'a> {
         local: Option<LocalImage>,
         shared: &SharedPaths,
         policy: PullPolicy,
-    ) -> anyhow::Result<PulledImage> {
+    ) -> Result<PulledImage, ImageError> {
         let store = self.home.images();
         let name = local.as_ref().map_or_else(|| normalize(reference), LocalImage::name);
         let stamp = local.as_ref().and_then(LocalImage::stamp);
@@ -119,8 +120,8 @@ impl<'a> Puller<'a> {
         let progress = (self.start_progress)(&name);
         let (id, tags) = match local {
             Some(local) => local.import(&store, shared, &*progress)?,
-            None if reference.starts_with("sha256:") => bail!("no image has this ID: see `nova images`"),
-            None if policy == PullPolicy::Never => bail!("it is not in the cache, and the pull policy is `never`"),
+            None if reference.starts_with("sha256:") => return Err(ImageError::UnknownId),
+            None if policy == PullPolicy::Never => return Err(ImageError::NotCached),
             None => (remote::pull(&store, &name, &Login::DockerConfig, &*progress)?, Vec::new()),
         };
 
@@ -142,15 +143,15 @@ pub fn pull_from_registry(
 ) -> Result<Image, PullError> {
     let store = home.images();
     let pulled = remote::pull(&store, name, login, progress).and_then(|id| find_added(&store, &id));
-    pulled.map_err(|error| PullError::new(home, name, &error))
+    pulled.map_err(|error| PullError::new(home, name, error))
 }
 
 /// Imports an untrusted archive, and ignores its tags. Pass errors through [`describe`](crate::describe).
-pub fn import_untrusted(store: &ImageStore, archive: File) -> anyhow::Result<Image> {
+pub fn import_untrusted(store: &ImageStore, archive: File) -> Result<Image, ImageError> {
     let (id, _) = local::import_archive(store, archive, &NoProgress)?;
     find_added(store, &id)
 }
 
-fn find_added(store: &ImageStore, id: &ImageDigest) -> anyhow::Result<Image> {
-    store.find(id.as_str())?.context("it was removed meanwhile; try again")
+fn find_added(store: &ImageStore, id: &ImageDigest) -> Result<Image, ImageError> {
+    store.find(id.as_str())?.ok_or(ImageError::Removed)
 }

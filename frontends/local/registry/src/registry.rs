@@ -4,7 +4,6 @@ use std::io::{self, Read};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context, anyhow};
 use http_auth::{ChallengeParser, ChallengeRef};
 use nova_daemon::files::read_bounded;
 use nova_proto::ids::ImageDigest;
@@ -15,12 +14,12 @@ use serde::Deserialize;
 use url::form_urlencoded;
 use zeroize::Zeroizing;
 
-use crate::error::{PullError, PullErrorKind, describe};
+use crate::error::{ImageError, RegistryError, describe};
 use crate::import::read_document;
 use crate::login::Login;
 use crate::progress::{PullEvent, Reporter};
-use crate::retry::{Retries, TransientError};
-use crate::transport::{Authorization, CertificateError, Request, Transport, is_loopback};
+use crate::retry::Retries;
+use crate::transport::{Authorization, Request, Transport, TransportError, is_loopback};
 
 const MANIFEST_TYPES: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
@@ -59,10 +58,15 @@ struct TokenResponse {
 pub(crate) struct Download(Response);
 
 impl<'a> Registry<'a> {
-    pub(crate) fn connect(repository: &'a Repository, login: &Login, reporter: Reporter<'a>) -> anyhow::Result<Self> {
+    pub(crate) fn connect(
+        repository: &'a Repository,
+        login: &Login,
+        reporter: Reporter<'a>,
+    ) -> Result<Self, ImageError> {
         let host = &repository.host;
         let server = if host == "docker.io" { DOCKER_HUB_SERVER } else { host };
-        let secure = Url::parse(&format!("https://{server}/v2/")).context("invalid registry")?;
+        let secure =
+            Url::parse(&format!("https://{server}/v2/")).map_err(|cause| RegistryError::InvalidHost { cause })?;
         let transport = Transport::new(&secure)?;
         let (base, response) = Retries::new(reporter).run(|| probe(&transport, &secure, server))?;
 
@@ -79,11 +83,11 @@ impl<'a> Registry<'a> {
     }
 
     /// Returns the manifest or index with this tag or digest.
-    pub(crate) fn manifest(&self, version: &str) -> anyhow::Result<Vec<u8>> {
+    pub(crate) fn manifest(&self, version: &str) -> Result<Vec<u8>, ImageError> {
         self.document(&format!("manifests/{version}"), Request::GetAs(MANIFEST_TYPES))
     }
 
-    pub(crate) fn config(&self, digest: &ImageDigest) -> anyhow::Result<Vec<u8>> {
+    pub(crate) fn config(&self, digest: &ImageDigest) -> Result<Vec<u8>, ImageError> {
         self.document(&format!("blobs/{digest}"), Request::Get)
     }
 
@@ -93,7 +97,7 @@ impl<'a> Registry<'a> {
     }
 
     /// Requests the rest of a blob, without retries. If the server cannot resume, the result is the whole blob.
-    pub(crate) fn blob_from(&self, digest: &ImageDigest, offset: u64) -> anyhow::Result<Download> {
+    pub(crate) fn blob_from(&self, digest: &ImageDigest, offset: u64) -> Result<Download, ImageError> {
         let path = format!("blobs/{digest}");
         if offset > 0 {
             let rest = Download(self.send(&path, Request::GetFrom(offset))?);
@@ -106,27 +110,28 @@ impl<'a> Registry<'a> {
         self.accept(self.send(&path, Request::Get)?)
     }
 
-    fn document(&self, path: &str, request: Request<'_>) -> anyhow::Result<Vec<u8>> {
+    fn document(&self, path: &str, request: Request<'_>) -> Result<Vec<u8>, ImageError> {
         Retries::new(self.reporter).run(|| read_document(self.accept(self.send(path, request)?)?))
     }
 
     /// Requests a path in the repository, and repeats the request once after a challenge.
-    fn send(&self, path: &str, request: Request<'_>) -> anyhow::Result<Response> {
-        let url = Url::parse(&format!("{}{}/{path}", self.base, self.repository.path))?;
+    fn send(&self, path: &str, request: Request<'_>) -> Result<Response, ImageError> {
+        let url =
+            Url::parse(&format!("{}{}/{path}", self.base, self.repository.path)).map_err(RegistryError::InvalidUrl)?;
         let authorization = self.authorization.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let response = self.transport.send(&url, request, &authorization)?;
 
         if response.status() == StatusCode::UNAUTHORIZED
             && let Some(authorization) = self.authenticate(&response)?
         {
-            return self.transport.send(&url, request, &authorization);
+            return Ok(self.transport.send(&url, request, &authorization)?);
         }
 
         Ok(response)
     }
 
     /// Obtains and stores the authorization that a response demands, if it has a challenge.
-    fn authenticate(&self, response: &Response) -> anyhow::Result<Option<Authorization>> {
+    fn authenticate(&self, response: &Response) -> Result<Option<Authorization>, ImageError> {
         // The target of a redirect must not choose where the user's credentials go.
         let is_from_registry = response.url().origin() == self.base.origin();
         if !is_from_registry || !response.headers().contains_key(WWW_AUTHENTICATE) {
@@ -149,20 +154,21 @@ impl<'a> Registry<'a> {
         Ok(Some(authorization))
     }
 
-    fn fetch_token(&self, challenge: &ChallengeRef<'_>, scope: String) -> anyhow::Result<Authorization> {
+    fn fetch_token(&self, challenge: &ChallengeRef<'_>, scope: String) -> Result<Authorization, ImageError> {
         let download = self.accept(self.request_token(challenge, scope)?)?;
-        let body =
-            read_bounded(download, MAX_MESSAGE_BYTES).map_err(io::Error::from).context("failed to read the token")?;
+        let body = read_bounded(download, MAX_MESSAGE_BYTES)
+            .map_err(io::Error::from)
+            .map_err(|cause| RegistryError::ReadToken { cause })?;
 
         // A parser's error could quote the token.
         let parsed = serde_json::from_slice::<TokenResponse>(&Zeroizing::new(body)).ok();
         let token = parsed.and_then(|it| it.token.filter(|token| !token.is_empty()).or(it.access_token));
-        Ok(Authorization::Bearer(token.context("the token service sent no token")?.into()))
+        Ok(Authorization::Bearer(token.ok_or(RegistryError::NoToken)?.into()))
     }
 
-    fn request_token(&self, challenge: &ChallengeRef<'_>, scope: String) -> anyhow::Result<Response> {
+    fn request_token(&self, challenge: &ChallengeRef<'_>, scope: String) -> Result<Response, ImageError> {
         let realm = parameter(challenge, "realm").unwrap_or_default();
-        let mut url = Url::parse(&realm).context("the registry names no valid token service")?;
+        let mut url = Url::parse(&realm).map_err(|cause| RegistryError::InvalidRealm { cause })?;
 
         let mut fields = vec![("scope", scope)];
         fields.extend(parameter(challenge, "service").map(|service| ("service", service)));
@@ -180,16 +186,16 @@ impl<'a> Registry<'a> {
         }
 
         url.query_pairs_mut().extend_pairs(fields);
-        self.transport.send(&url, Request::Get, &self.login.to_authorization())
+        Ok(self.transport.send(&url, Request::Get, &self.login.to_authorization())?)
     }
 
-    fn accept(&self, response: Response) -> anyhow::Result<Download> {
-        if response.status().is_success() { Ok(Download(response)) } else { Err(self.explain(response)) }
+    fn accept(&self, response: Response) -> Result<Download, ImageError> {
+        if response.status().is_success() { Ok(Download(response)) } else { Err(self.explain(response).into()) }
     }
 
     /// Describes an error response without its URL, which may contain a signature.
-    fn explain(&self, response: Response) -> anyhow::Error {
-        let host = &self.repository.host;
+    fn explain(&self, response: Response) -> RegistryError {
+        let host = self.repository.host.clone();
         let server = response.url().host_str().unwrap_or_default().to_owned();
         let status = response.status();
         let retry_after = Duration::from_secs(header(&response, RETRY_AFTER).parse().unwrap_or(0));
@@ -199,18 +205,10 @@ impl<'a> Registry<'a> {
         let detail = body["errors"][0]["message"].as_str().map(|text| format!(" ({text})")).unwrap_or_default();
 
         match status {
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-                let message = format!("{server} denied access{detail}; check the name, or run `docker login {host}`");
-                PullError { kind: PullErrorKind::Denied, message }.into()
-            }
-            StatusCode::NOT_FOUND => {
-                let message = format!("{host} has no such image; check the name and the tag");
-                PullError { kind: PullErrorKind::NotFound, message }.into()
-            }
-            _ => {
-                let message = format!("{server} responded with {status}{detail}");
-                if is_transient(status) { TransientError { message, retry_after }.into() } else { anyhow!(message) }
-            }
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => RegistryError::Denied { server, host, detail },
+            StatusCode::NOT_FOUND => RegistryError::NotFound { host },
+            _ if is_transient(status) => RegistryError::Unavailable { server, status, detail, retry_after },
+            _ => RegistryError::Status { server, status, detail },
         }
     }
 }
@@ -225,20 +223,17 @@ impl Download {
 
 impl Read for Download {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.read(buffer).map_err(|error| {
-            let cause = anyhow::Error::new(error).root_cause().to_string();
-            io::Error::other(TransientError::new(format!("download failed: {cause}")))
-        })
+        self.0.read(buffer).map_err(|cause| io::Error::other(RegistryError::Download(cause)))
     }
 }
 
 /// Returns the URL of `/v2/` and its response. Like Docker, tries plain HTTP if a loopback registry does not speak TLS.
-fn probe(transport: &Transport, secure: &Url, server: &str) -> anyhow::Result<(Url, Response)> {
+fn probe(transport: &Transport, secure: &Url, server: &str) -> Result<(Url, Response), ImageError> {
     let mut url = secure.clone();
     let mut response = transport.send(&url, Request::Get, &Authorization::Anonymous);
 
-    if is_loopback(&url) && response.as_ref().is_err_and(|error| !error.is::<CertificateError>()) {
-        url = Url::parse(&format!("http://{server}/v2/"))?;
+    if is_loopback(&url) && response.as_ref().is_err_and(|error| !matches!(error, TransportError::Certificate { .. })) {
+        url = Url::parse(&format!("http://{server}/v2/")).map_err(RegistryError::InvalidUrl)?;
         response = transport.send(&url, Request::Get, &Authorization::Anonymous);
     }
 

@@ -6,7 +6,6 @@
 use std::fs::File;
 use std::io::{self, BufReader, Cursor, Read};
 
-use anyhow::{Context, ensure};
 use nova_daemon::files::parent_dir;
 use nova_images::blobs::{BlobCache, Origin, PartialBlob};
 use nova_images::space::FloorWriter;
@@ -14,12 +13,12 @@ use nova_images::store::{ImageStore, Staging, normalize};
 use nova_proto::ids::ImageDigest;
 use oci_spec::distribution::Reference;
 
-use crate::error::{PullError, PullErrorKind, describe, is_disk_full, printable};
+use crate::error::{ContentError, ImageError, NameError, RegistryError, describe};
 use crate::import::{BUFFER_BYTES, Blob, Document, Source, digest_of, import, sha256};
 use crate::login::Login;
 use crate::progress::{LayerProgress, PullEvent, Reporter};
 use crate::registry::{Registry, Repository};
-use crate::retry::{Retries, TransientError};
+use crate::retry::Retries;
 
 /// Lists mirrors as `[REGISTRY=]HOST[/PREFIX]`, separated by commas.
 const MIRRORS_VARIABLE: &str = "NOVA_REGISTRY_MIRRORS";
@@ -32,15 +31,10 @@ struct RemoteSource<'a> {
 }
 
 /// Parses the name of an image in a registry.
-pub fn parse_name(name: &str) -> Result<Reference, PullError> {
+pub fn parse_name(name: &str) -> Result<Reference, NameError> {
     match normalize(name).parse() {
         Ok(reference) if !name.starts_with("sha256:") => Ok(reference),
-        _ => {
-            let name = printable(name, 80);
-            let message =
-                format!("invalid image name \"{name}\": expected [REGISTRY/]NAME[:TAG][@DIGEST] in lower case");
-            Err(PullError { kind: PullErrorKind::InvalidName, message })
-        }
+        _ => Err(NameError::Invalid { name: name.to_owned() }),
     }
 }
 
@@ -50,13 +44,13 @@ pub(crate) fn pull(
     name: &str,
     login: &Login,
     reporter: Reporter<'_>,
-) -> anyhow::Result<ImageDigest> {
+) -> Result<ImageDigest, ImageError> {
     let reference = parse_name(name)?;
     let repository = Repository { host: reference.registry().to_owned(), path: reference.repository().to_owned() };
 
     for mirror in mirrors(&std::env::var(MIRRORS_VARIABLE).unwrap_or_default(), &repository)? {
         match pull_from(store, &mirror, &reference, &login.for_mirror(), reporter) {
-            Err(error) if !is_disk_full(&error) => {
+            Err(error) if !error.is_disk_full() => {
                 reporter.report(PullEvent::Warning(&format!(
                     "skipping the mirror {}: {}",
                     mirror.host,
@@ -70,15 +64,14 @@ pub(crate) fn pull(
     pull_from(store, &repository, &reference, login, reporter)
 }
 
-fn mirrors(setting: &str, repository: &Repository) -> anyhow::Result<Vec<Repository>> {
+fn mirrors(setting: &str, repository: &Repository) -> Result<Vec<Repository>, ImageError> {
     let mut mirrors = Vec::new();
     for entry in setting.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
         let (registry, location) = entry.split_once('=').unwrap_or(("docker.io", entry));
         let location = location.trim_start_matches("https://").trim_end_matches('/');
-        ensure!(
-            !location.is_empty() && !location.contains("://") && !entry.contains(['@', '?', '#', ' ']),
-            "invalid {MIRRORS_VARIABLE}: expected [REGISTRY=]HOST[:PORT][/PREFIX], separated by commas"
-        );
+        if location.is_empty() || location.contains("://") || entry.contains(['@', '?', '#', ' ']) {
+            return Err(RegistryError::InvalidMirrors { variable: MIRRORS_VARIABLE }.into());
+        }
 
         if registry == repository.host {
             mirrors.push(match location.split_once('/') {
@@ -97,11 +90,11 @@ fn pull_from(
     reference: &Reference,
     login: &Login,
     reporter: Reporter<'_>,
-) -> anyhow::Result<ImageDigest> {
+) -> Result<ImageDigest, ImageError> {
     let registry = Registry::connect(repository, login, reporter)?;
     let document = registry.manifest(reference.digest().or(reference.tag()).unwrap_or("latest"))?;
-    if let Some(digest) = reference.digest() {
-        ensure!(digest == sha256(&document).as_str(), "the manifest does not match the digest");
+    if reference.digest().is_some_and(|digest| digest != sha256(&document).as_str()) {
+        return Err(ContentError::ManifestDigest.into());
     }
 
     let name = format!("{}/{}", repository.host, repository.path);
@@ -124,8 +117,8 @@ fn origin(name: &str) -> Origin {
 }
 
 /// Using only the digest ignores a descriptor's `urls`, with which a manifest could reach any host.
-fn expected_digest(blob: &Blob) -> anyhow::Result<&ImageDigest> {
-    blob.digest.as_ref().context("blob without a digest")
+fn expected_digest(blob: &Blob) -> Result<&ImageDigest, ContentError> {
+    blob.digest.as_ref().ok_or(ContentError::NoDigest)
 }
 
 fn length(file: &File) -> io::Result<u64> {
@@ -144,7 +137,7 @@ impl RemoteSource<'_> {
     }
 
     /// Completes and verifies `partial`, or empties it if it is corrupt.
-    fn download(&self, blob: &Blob, partial: &PartialBlob, progress: LayerProgress<'_>) -> anyhow::Result<()> {
+    fn download(&self, blob: &Blob, partial: &PartialBlob, progress: LayerProgress<'_>) -> Result<(), ImageError> {
         let inherited = length(&partial.file)?;
         let mut furthest = inherited;
         let mut retries = Retries::new(progress.reporter);
@@ -164,7 +157,7 @@ impl RemoteSource<'_> {
         if inherited > 0 { self.download(blob, partial, progress) } else { Err(error) }
     }
 
-    fn resume(&self, blob: &Blob, partial: &PartialBlob, progress: LayerProgress<'_>) -> anyhow::Result<()> {
+    fn resume(&self, blob: &Blob, partial: &PartialBlob, progress: LayerProgress<'_>) -> Result<(), ImageError> {
         let offset = length(&partial.file)?;
         if offset >= blob.size {
             return Ok(());
@@ -177,17 +170,19 @@ impl RemoteSource<'_> {
         let remaining = blob.size - offset;
         let mut input = BufReader::with_capacity(BUFFER_BYTES, progress.track(download.take(remaining), offset));
         let copied = io::copy(&mut input, &mut FloorWriter::new(parent_dir(&partial.path), &partial.file))?;
-        ensure!(copied == remaining, TransientError::new("the download ended early"));
+        if copied != remaining {
+            return Err(RegistryError::EndedEarly.into());
+        }
         Ok(())
     }
 }
 
 impl Source for RemoteSource<'_> {
-    fn open(&self, blob: &Blob) -> anyhow::Result<Box<dyn Read + '_>> {
+    fn open(&self, blob: &Blob) -> Result<Box<dyn Read + '_>, ImageError> {
         Ok(Box::new(Cursor::new(self.registry.config(expected_digest(blob)?)?)))
     }
 
-    fn open_manifest(&self, blob: &Blob) -> anyhow::Result<Box<dyn Read + '_>> {
+    fn open_manifest(&self, blob: &Blob) -> Result<Box<dyn Read + '_>, ImageError> {
         Ok(Box::new(Cursor::new(self.registry.manifest(expected_digest(blob)?.as_str())?)))
     }
 
@@ -197,7 +192,7 @@ impl Source for RemoteSource<'_> {
         cache: &BlobCache,
         _staging: &Staging,
         progress: LayerProgress<'_>,
-    ) -> anyhow::Result<ImageDigest> {
+    ) -> Result<ImageDigest, ImageError> {
         let digest = expected_digest(blob)?;
         let partial = cache.lock_partial(digest, &self.repository_origin)?;
 
@@ -230,7 +225,7 @@ mod tests {
     #[test]
     fn paths_and_ids_are_not_names() {
         for name in ["", "./a", "/a", "oci:/a", "docker-archive:../a", "docker://a", "a/../b", sha256(b"").as_str()] {
-            assert_eq!(parse_name(name).unwrap_err().kind, PullErrorKind::InvalidName, "{name}");
+            assert!(matches!(parse_name(name), Err(NameError::Invalid { .. })), "{name}");
         }
     }
 }

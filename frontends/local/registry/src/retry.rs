@@ -1,11 +1,10 @@
 //! Repeats requests after transient failures.
 
-use std::io;
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 
-use crate::error::describe;
+use crate::error::{ImageError, describe};
 use crate::progress::{PullEvent, Reporter};
 
 /// Bridges an outage of 15 to 30 seconds.
@@ -13,15 +12,6 @@ const BACKOFF: ExponentialBuilder =
     ExponentialBuilder::new().with_min_delay(Duration::from_millis(500)).with_max_times(5).with_jitter();
 /// A longer `Retry-After` means an exhausted quota, which the user should hear about at once.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
-
-/// A failure that another attempt may not have.
-#[derive(Debug, thiserror::Error)]
-#[error("{message}")]
-pub(crate) struct TransientError {
-    pub(crate) message: String,
-    /// The server's `Retry-After`, or zero.
-    pub(crate) retry_after: Duration,
-}
 
 /// The remaining attempts of one request.
 pub(crate) struct Retries<'a> {
@@ -34,7 +24,7 @@ impl<'a> Retries<'a> {
         Self { delays: BACKOFF.build(), reporter }
     }
 
-    pub(crate) fn run<T>(mut self, attempt: impl Fn() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    pub(crate) fn run<T>(mut self, attempt: impl Fn() -> Result<T, ImageError>) -> Result<T, ImageError> {
         loop {
             match attempt() {
                 Ok(result) => return Ok(result),
@@ -44,11 +34,11 @@ impl<'a> Retries<'a> {
     }
 
     /// Sleeps until the next attempt, or returns `error` if there is none.
-    pub(crate) fn wait(&mut self, error: anyhow::Error) -> anyhow::Result<()> {
-        let Some(transient) = find_transient(&error) else { return Err(error) };
+    pub(crate) fn wait(&mut self, error: ImageError) -> Result<(), ImageError> {
+        let Some(retry_after) = error.retry_after() else { return Err(error) };
         let delay = match self.delays.next() {
-            Some(delay) if transient.retry_after <= MAX_RETRY_AFTER => delay.max(transient.retry_after),
-            _ => anyhow::bail!("{error:#}; try again later"),
+            Some(delay) if retry_after <= MAX_RETRY_AFTER => delay.max(retry_after),
+            _ => return Err(ImageError::RetriesExhausted { cause: Box::new(error) }),
         };
 
         self.reporter.report(PullEvent::Warning(&format!(
@@ -58,18 +48,5 @@ impl<'a> Retries<'a> {
         )));
         std::thread::sleep(delay);
         Ok(())
-    }
-}
-
-impl TransientError {
-    pub(crate) fn new(message: impl Into<String>) -> Self {
-        Self { message: message.into(), retry_after: Duration::ZERO }
-    }
-}
-
-fn find_transient(error: &anyhow::Error) -> Option<&TransientError> {
-    match error.downcast_ref::<io::Error>() {
-        Some(error) => error.get_ref()?.downcast_ref(),
-        None => error.downcast_ref(),
     }
 }

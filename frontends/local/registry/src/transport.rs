@@ -12,9 +12,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::sys::socket::SockaddrStorage;
+use nova_daemon::error_chain::BoxError;
 use nova_model::ssrf_guard::{AddressGuard, DestinationKind, ForbiddenReason};
 use reqwest::blocking::{Client, RequestBuilder, Response};
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
@@ -22,7 +22,6 @@ use reqwest::header::{ACCEPT, CONTENT_TYPE, LOCATION, RANGE};
 use reqwest::{NoProxy, Proxy, Url, redirect};
 use zeroize::Zeroizing;
 
-use crate::retry::TransientError;
 use crate::tls;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -77,19 +76,41 @@ enum AddressZone {
 #[derive(Default)]
 struct PinningResolver(Mutex<HashMap<String, Vec<IpAddr>>>);
 
-/// A server speaks TLS, but its certificate is not trusted.
+/// A request that has no response. Messages omit the URL, which may contain a signature.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}; set SSL_CERT_FILE to its CA")]
-pub(crate) struct CertificateError(String);
+pub enum TransportError {
+    #[error("failed to create an HTTP client; check HTTPS_PROXY and SSL_CERT_FILE: {cause}")]
+    Client { cause: BoxError },
+    #[error("invalid redirect: {cause}")]
+    InvalidRedirect { cause: url::ParseError },
+    #[error("the registry redirected more than {MAX_REDIRECTS} times")]
+    TooManyRedirects,
+    #[error("the registry refers to a URL without a host")]
+    NoHost,
+    #[error(
+        "the registry refers to {host}, whose address is not public; if that is expected, set \
+         {TRUSTED_HOSTS_VARIABLE}={host}"
+    )]
+    PrivateAddress { host: String },
+    #[error("the registry refers to {host} without HTTPS; if that is expected, set {TRUSTED_HOSTS_VARIABLE}={host}")]
+    Insecure { host: String },
+    #[error("failed to list the host's addresses: {cause}")]
+    Interfaces { cause: nix::Error },
+    #[error("failed to reach {host}: {}; set SSL_CERT_FILE to its CA", root_cause(.cause))]
+    Certificate { host: String, cause: reqwest::Error },
+    #[error("failed to reach {host}: {}", root_cause(.cause))]
+    Interrupted { host: String, cause: reqwest::Error },
+    #[error("failed to reach {host}: {}; check the network and HTTPS_PROXY", root_cause(.cause))]
+    Unreachable { host: String, cause: reqwest::Error },
+}
 
 impl Transport {
-    pub(crate) fn new(registry: &Url) -> anyhow::Result<Self> {
+    pub(crate) fn new(registry: &Url) -> Result<Self, TransportError> {
         Self::with_resolver(registry, Arc::default())
     }
 
-    fn with_resolver(registry: &Url, resolver: Arc<PinningResolver>) -> anyhow::Result<Self> {
-        let client = build_client(Arc::clone(&resolver))
-            .context("failed to create an HTTP client; check HTTPS_PROXY and SSL_CERT_FILE")?;
+    fn with_resolver(registry: &Url, resolver: Arc<PinningResolver>) -> Result<Self, TransportError> {
+        let client = build_client(Arc::clone(&resolver)).map_err(|cause| TransportError::Client { cause })?;
 
         let zones = zones(registry, &resolver.lookup(bare_host(registry)))?;
         let is_private = zones.iter().all(|zone| matches!(zone, AddressZone::Private | AddressZone::LinkLocal));
@@ -104,7 +125,7 @@ impl Transport {
         first: &Url,
         kind: Request<'_>,
         authorization: &Authorization,
-    ) -> anyhow::Result<Response> {
+    ) -> Result<Response, TransportError> {
         let mut url = first.clone();
         for _ in 0..=MAX_REDIRECTS {
             self.check(&url)?;
@@ -122,10 +143,12 @@ impl Transport {
             let is_followed = response.status().is_redirection() && !matches!(kind, Request::PostForm(_));
             let location = response.headers().get(LOCATION).filter(|_| is_followed);
             let Some(location) = location else { return Ok(response) };
-            url = url.join(&String::from_utf8_lossy(location.as_bytes())).context("invalid redirect")?;
+            url = url
+                .join(&String::from_utf8_lossy(location.as_bytes()))
+                .map_err(|cause| TransportError::InvalidRedirect { cause })?;
         }
 
-        bail!("the registry redirected more than {MAX_REDIRECTS} times")
+        Err(TransportError::TooManyRedirects)
     }
 
     fn prepare(&self, url: Url, kind: Request<'_>) -> RequestBuilder {
@@ -141,37 +164,38 @@ impl Transport {
     }
 
     /// Describes a failed request without its URL, which may contain a signature.
-    fn explain(&self, url: &Url, error: reqwest::Error) -> anyhow::Error {
+    fn explain(&self, url: &Url, error: reqwest::Error) -> TransportError {
         // A registry that has never been reachable is more likely a wrong name or a missing proxy than an outage.
         let was_reachable = self.has_connected.load(Ordering::Relaxed) || !error.is_connect();
         let is_transient = !error.is_builder() && (was_reachable || causes(&error).any(is_disconnect));
         let is_untrusted = causes(&error).any(is_certificate_error);
 
-        let error = anyhow::Error::new(error.without_url());
-        let message = format!("failed to reach {}: {}", url.host_str().unwrap_or_default(), error.root_cause());
+        let host = url.host_str().unwrap_or_default().to_owned();
+        let cause = error.without_url();
         if is_untrusted {
-            CertificateError(message).into()
+            TransportError::Certificate { host, cause }
         } else if is_transient {
-            TransientError::new(message).into()
+            TransportError::Interrupted { host, cause }
         } else {
-            anyhow::anyhow!("{message}; check the network and HTTPS_PROXY")
+            TransportError::Unreachable { host, cause }
         }
     }
 
-    fn check(&self, url: &Url) -> anyhow::Result<()> {
-        let host = url.host_str().context("the registry refers to a URL without a host")?;
+    fn check(&self, url: &Url) -> Result<(), TransportError> {
+        let host = url.host_str().ok_or(TransportError::NoHost)?;
         let trusted = std::env::var(TRUSTED_HOSTS_VARIABLE).unwrap_or_default();
         if self.is_registry(url) || trusted.split(',').any(|name| name.trim() == host) {
             return Ok(());
         }
 
         let addresses = self.resolver.peek(bare_host(url));
-        let remedy = format!("if that is expected, set {TRUSTED_HOSTS_VARIABLE}={host}");
-        ensure!(
-            zones(url, &addresses)?.iter().all(|zone| *zone <= self.max_zone),
-            "the registry refers to {host}, whose address is not public; {remedy}"
-        );
-        ensure!(url.scheme() == "https", "the registry refers to {host} without HTTPS; {remedy}");
+        let is_within_zone = zones(url, &addresses)?.iter().all(|zone| *zone <= self.max_zone);
+        if !is_within_zone {
+            return Err(TransportError::PrivateAddress { host: host.to_owned() });
+        }
+        if url.scheme() != "https" {
+            return Err(TransportError::Insecure { host: host.to_owned() });
+        }
 
         self.resolver.pin(bare_host(url), addresses);
         Ok(())
@@ -191,7 +215,7 @@ pub(crate) fn is_loopback(url: &Url) -> bool {
 }
 
 /// Returns a client that uses the proxy variables as Go does: loopback is direct, and `*.example` means `.example`.
-fn build_client(resolver: Arc<PinningResolver>) -> anyhow::Result<Client> {
+fn build_client(resolver: Arc<PinningResolver>) -> Result<Client, BoxError> {
     // The blocking client applies its timeout to each read.
     let mut builder = Client::builder()
         .user_agent(concat!("nova/", env!("CARGO_PKG_VERSION")))
@@ -219,6 +243,11 @@ fn variable(name: &str) -> Option<String> {
     [name, &name.to_lowercase()].into_iter().flat_map(std::env::var).find(|value| !value.is_empty())
 }
 
+/// Returns the last source of an error. The outer ones of reqwest and hyper say little.
+pub(crate) fn root_cause<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
+    error.source().map_or(error, root_cause)
+}
+
 /// Also looks inside I/O errors, whose `source` skips the error that they wrap.
 fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
     std::iter::successors(Some(error), |&error| match error.downcast_ref().and_then(io::Error::get_ref) {
@@ -241,13 +270,13 @@ fn bare_host(url: &Url) -> &str {
 }
 
 /// Returns the zone of each address of the URL's host. Only a proxy can reach a name that has none.
-fn zones(url: &Url, addresses: &[IpAddr]) -> anyhow::Result<Vec<AddressZone>> {
+fn zones(url: &Url, addresses: &[IpAddr]) -> Result<Vec<AddressZone>, TransportError> {
     // A proxy may resolve these names even if the system does not (RFC 6761, section 6.3).
     if bare_host(url).trim_end_matches('.').rsplit('.').next() == Some("localhost") && addresses.is_empty() {
         return Ok(vec![AddressZone::Host]);
     }
 
-    let interfaces: Vec<_> = getifaddrs().context("failed to list the host's addresses")?.collect();
+    let interfaces: Vec<_> = getifaddrs().map_err(|cause| TransportError::Interfaces { cause })?.collect();
     let is_name = url.domain().is_some();
     Ok(addresses.iter().map(|address| AddressZone::classify(*address, is_name, &interfaces)).collect())
 }

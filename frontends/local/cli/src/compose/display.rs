@@ -5,7 +5,7 @@ use std::thread;
 
 use nova_compose::{Event, Observer};
 use nova_local_api::{State, Workload, WorkloadStatus};
-use nova_local_client::out_of_memory;
+use nova_local_client::OutOfMemoryError;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::terminal::write_output;
@@ -61,7 +61,7 @@ fn print_end(workload: &Workload, status: &WorkloadStatus) {
     }
 
     if status.is_oom_killed {
-        output::note(&out_of_memory(workload));
+        output::note(&OutOfMemoryError::new(workload).to_string());
     }
 }
 

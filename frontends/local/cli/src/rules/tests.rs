@@ -359,8 +359,8 @@ fn rejects_unusable_secrets() {
         let request = AccessRequest { secret: vec![flag.to_owned()], ..AccessRequest::default() };
         let result = request.configure(&mut Workload::default(), &SharedPaths::default(), &|_| {});
 
-        let error = anyhow::Error::from(result.unwrap_err());
-        assert!(format!("{error:#}").contains(expected), "{error:#}");
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains(expected), "{error}");
     }
 }
 

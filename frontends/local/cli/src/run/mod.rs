@@ -78,7 +78,7 @@ fn run_detached(node: &LocalNode, workload: &Workload) -> anyhow::Result<ExitCod
 
     if let Err(error) = check_boot(workload, &status) {
         // The command was not executable, or was not found.
-        let State::Exited { exit_code: code @ (126 | 127), .. } = status.state else { return Err(error) };
+        let State::Exited { exit_code: code @ (126 | 127), .. } = status.state else { return Err(error.into()) };
         output::note(&format!("nova: {error:#}"));
         discard(node, workload);
         return Ok(code.into());

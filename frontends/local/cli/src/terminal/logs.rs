@@ -43,7 +43,7 @@ fn parse_tail(text: &str) -> Result<usize, &'static str> {
 
 pub(crate) fn logs(home: &Home, args: &LogsArgs) -> anyhow::Result<()> {
     let workload = records::find(home, &args.name)?;
-    match print_log(&home.container_dir(&workload.pod_uid), args, || node::local(home).is_active(&workload)) {
+    match print_log(&home.container_dir(&workload.pod_uid), args, || Ok(node::local(home).is_active(&workload)?)) {
         Err(error) if error.downcast_ref().is_some_and(|error: &io::Error| error.kind() == ErrorKind::BrokenPipe) => {
             Ok(())
         }

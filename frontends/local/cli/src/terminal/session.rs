@@ -12,7 +12,7 @@ use nova_agent::console;
 use nova_daemon::unix::UnixStream;
 use nova_local::home::Home;
 use nova_local_api::{Attach, Console, ErrorCode, State, WaitCondition, Workload};
-use nova_local_client::{check_boot, out_of_memory};
+use nova_local_client::{OutOfMemoryError, check_boot};
 use nova_proto::container::{Message, MessageReader, WindowSize};
 use rustix::io::Errno;
 use tokio::io::{ReadHalf, WriteHalf, split};
@@ -109,7 +109,7 @@ impl<'a> Session<'a> {
     async fn wait_for_start(&self) -> anyhow::Result<Option<Connection>> {
         let Target::Boot { previous } = self.target else { return self.open().await };
 
-        self.call_node(move |home, workload| node::local(home).boot_attached(workload, previous)).await?;
+        self.call_node(move |home, workload| Ok(node::local(home).boot_attached(workload, previous)?)).await?;
         tokio::select! {
             biased;
             opened = self.open() => opened,
@@ -211,7 +211,7 @@ impl<'a> Session<'a> {
                     }
                 }
                 Message::Error(text) => outcome.guest_error = Some(text),
-                Message::OutOfMemory => outcome.guest_error = Some(out_of_memory(self.workload)),
+                Message::OutOfMemory => outcome.guest_error = Some(OutOfMemoryError::new(self.workload).to_string()),
                 Message::Exit(code) => {
                     outcome.ending = Some(Ending::Exited(code));
                     return;
@@ -352,7 +352,10 @@ fn find_console(home: &Home, workload: &Workload) -> anyhow::Result<Option<Conso
 /// Fails if the supervisor refuses a booting workload. All other failures end the console session.
 fn check_supervisor(home: &Home, workload: &Workload) -> anyhow::Result<()> {
     let status = node::local(home).wait_until(workload, WaitCondition::Started)?;
-    if status.state == State::Starting { check_boot(workload, &status) } else { Ok(()) }
+    if status.state == State::Starting {
+        check_boot(workload, &status)?;
+    }
+    Ok(())
 }
 
 /// Sends messages to the process ahead of further input.

@@ -1,5 +1,6 @@
 //! The blocking client of the node's [API](nova_local_api).
 
+pub mod console;
 mod spawn;
 
 use std::fs::{self, File};

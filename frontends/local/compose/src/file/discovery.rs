@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::{bail, ensure};
 use nova_daemon::files::parent_dir;
 use nova_local::home::Home;
 
+use super::error::FileError;
 use super::sources::{ProjectFiles, Sources};
 
 /// The default file names.
@@ -14,7 +14,7 @@ const OVERRIDE_NAMES: [&str; 4] =
     ["compose.override.yaml", "compose.override.yml", "docker-compose.override.yaml", "docker-compose.override.yml"];
 
 /// Returns the `named` files, or else those in `COMPOSE_FILE`, or else the nearest default ones.
-pub(crate) fn find(home: &Home, named: &[PathBuf], env_files: &[PathBuf]) -> anyhow::Result<ProjectFiles> {
+pub(crate) fn find(home: &Home, named: &[PathBuf], env_files: &[PathBuf]) -> Result<ProjectFiles, FileError> {
     let mut files = ProjectFiles { compose: named.to_vec(), env: env_files.to_vec(), is_discovered: false };
     if !named.is_empty() {
         return Ok(files);
@@ -40,28 +40,30 @@ pub(crate) fn find(home: &Home, named: &[PathBuf], env_files: &[PathBuf]) -> any
     // An environment file could otherwise add its own settings to another project, under that project's approval.
     for file in files.compose.iter().filter(|_| files.is_discovered) {
         let is_inside = sources.resolve(parent_dir(file))?.starts_with(&dir);
-        ensure!(is_inside, "COMPOSE_FILE names {file:?}, which is outside this directory: pass it with --file");
+        if !is_inside {
+            return Err(FileError::Outside { file: file.clone() });
+        }
     }
     Ok(files)
 }
 
-fn default_files(start: &Path) -> anyhow::Result<Vec<PathBuf>> {
+fn default_files(start: &Path) -> Result<Vec<PathBuf>, FileError> {
     for dir in start.ancestors() {
         if let Some(file) = only_file(dir, FILE_NAMES)? {
             return Ok([file].into_iter().chain(only_file(dir, OVERRIDE_NAMES)?).collect());
         }
     }
 
-    bail!("no compose.yaml in this directory or its parents: name the file with --file")
+    Err(FileError::NotFound)
 }
 
 /// Fails if several of `names` exist. A service could otherwise replace a file by creating one of a preferred name.
-fn only_file(dir: &Path, names: [&str; 4]) -> anyhow::Result<Option<PathBuf>> {
+fn only_file(dir: &Path, names: [&str; 4]) -> Result<Option<PathBuf>, FileError> {
     let mut existing = names.into_iter().map(|name| dir.join(name)).filter(|file| file.is_file());
     let Some(file) = existing.next() else { return Ok(None) };
 
     if let Some(other) = existing.next() {
-        bail!("both {} and {} exist: remove one, or choose with --file", file.display(), other.display());
+        return Err(FileError::Ambiguous { file, other });
     }
     Ok(Some(file))
 }

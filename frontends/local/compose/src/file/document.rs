@@ -4,7 +4,6 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
-use anyhow::bail;
 use nova_daemon::terminal::escape;
 use serde_json::Value;
 
@@ -46,6 +45,13 @@ pub(crate) struct Document {
     service: RefCell<Option<String>>,
     problems: RefCell<BTreeSet<Finding>>,
     warnings: RefCell<BTreeSet<Finding>>,
+}
+
+/// All problems of a project's files, each with the path of its key.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", format_problems(.problems))]
+pub struct DocumentError {
+    problems: Vec<String>,
 }
 
 /// A problem or a warning.
@@ -99,15 +105,11 @@ impl Document {
     }
 
     /// Fails with all problems that have been reported.
-    pub(crate) fn check(&self) -> anyhow::Result<()> {
+    pub(crate) fn check(&self) -> Result<(), DocumentError> {
         let mut problems: Vec<_> = self.problems.borrow().iter().map(|it| format_finding(&it.path, &it.text)).collect();
         problems.dedup();
 
-        match &problems[..] {
-            [] => Ok(()),
-            [problem] => bail!("{problem}"),
-            problems => bail!("{} problems\n  {}", problems.len(), problems.join("\n  ")),
-        }
+        if problems.is_empty() { Ok(()) } else { Err(DocumentError { problems }) }
     }
 
     /// Returns the warnings. One that applies to several services is listed once.
@@ -127,6 +129,13 @@ impl Document {
 /// Returns whether `key` is an extension for another tool, or only holds anchors.
 pub(crate) fn is_foreign_extension(key: &str) -> bool {
     key.starts_with("x-") && key != "x-nova"
+}
+
+fn format_problems(problems: &[String]) -> String {
+    match problems {
+        [problem] => problem.clone(),
+        _ => format!("{} problems\n  {}", problems.len(), problems.join("\n  ")),
+    }
 }
 
 fn format_finding(path: &str, text: &str) -> String {
@@ -153,7 +162,7 @@ impl<'a> Node<'a> {
 
     fn finding(&self, text: impl Display) -> Finding {
         let path = if self.path.is_empty() { "top level" } else { &self.path };
-        Finding { path: path.to_owned(), text: format!("{text:#}"), service: self.document.service.borrow().clone() }
+        Finding { path: path.to_owned(), text: text.to_string(), service: self.document.service.borrow().clone() }
     }
 
     /// Reports the error of `result`.

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use anyhow::{Context, ensure};
 use nova_daemon::files::parent_dir;
 use serde_json::{Map, Value};
 
 use super::document::{Document, Node, is_foreign_extension};
+use super::error::FileError;
 use super::merge;
 use super::yaml::Yaml;
 use crate::access::Access;
@@ -36,6 +36,27 @@ struct Origin<'a> {
     /// The variables of an included project. Those of the main project take precedence.
     defaults: &'a BTreeMap<String, String>,
     depth: usize,
+}
+
+/// An `extends` or `include` that cannot be followed.
+#[derive(Debug, thiserror::Error)]
+enum ReferenceError {
+    #[error("it has a cycle, or more than {MAX_DEPTH} levels")]
+    DeepExtends,
+    #[error("`service` is missing; add it")]
+    NoServiceKey,
+    #[error("there is no service {key:?}")]
+    UnknownService { key: String },
+    #[error("{name} has no service {key:?}")]
+    UnknownServiceInFile { name: String, key: String },
+    #[error("it has a cycle, or too many files")]
+    TooManyIncludes,
+    #[error("remote files are not supported; download it, and name the copy")]
+    Remote,
+    #[error("`path` is missing; add it")]
+    NoPath,
+    #[error(transparent)]
+    File(#[from] FileError),
 }
 
 /// Merges `files` in order. Problems are reported to the document.
@@ -97,7 +118,7 @@ impl Loader<'_> {
     }
 
     /// Evaluates a service. Its base is evaluated again, so that the variables in that count as this service's access.
-    fn service(&mut self, file: &Yaml, key: &str, origin: Origin<'_>) -> anyhow::Result<Value> {
+    fn service(&mut self, file: &Yaml, key: &str, origin: Origin<'_>) -> Result<Value, ReferenceError> {
         let mut fields = Map::new();
         for (name, field) in self.document.node(&file.value, "").get("services").get(key).entries() {
             if !is_foreign_extension(name) {
@@ -125,19 +146,27 @@ impl Loader<'_> {
         Ok(base)
     }
 
-    fn base(&mut self, file: &Yaml, extends: &Value, origin: Origin<'_>) -> anyhow::Result<Value> {
-        ensure!(origin.depth < MAX_DEPTH, "it has a cycle, or more than {MAX_DEPTH} levels");
+    fn base(&mut self, file: &Yaml, extends: &Value, origin: Origin<'_>) -> Result<Value, ReferenceError> {
+        if origin.depth >= MAX_DEPTH {
+            return Err(ReferenceError::DeepExtends);
+        }
+
         let origin = Origin { depth: origin.depth + 1, ..origin };
-        let key = extends.as_str().or(extends["service"].as_str()).context("`service` is missing; add it")?;
+        let key = extends.as_str().or(extends["service"].as_str()).ok_or(ReferenceError::NoServiceKey)?;
 
         let Some(name) = extends["file"].as_str() else {
-            ensure!(file.value["services"].get(key).is_some(), "there is no service {key:?}");
+            if file.value["services"].get(key).is_none() {
+                return Err(ReferenceError::UnknownService { key: key.to_owned() });
+            }
+
             return self.service(file, key, origin);
         };
 
         let path = origin.dir.join(name);
         let other = self.read(&path)?;
-        ensure!(other.value["services"].get(key).is_some(), "{name} has no service {key:?}");
+        if other.value["services"].get(key).is_none() {
+            return Err(ReferenceError::UnknownServiceInFile { name: name.to_owned(), key: key.to_owned() });
+        }
 
         let dir = parent_dir(&path);
         let mut base = self.service(&other, key, Origin { dir, ..origin })?;
@@ -145,9 +174,11 @@ impl Loader<'_> {
         Ok(base)
     }
 
-    fn include(&mut self, entry: &Node<'_>, origin: Origin<'_>) -> anyhow::Result<Value> {
+    fn include(&mut self, entry: &Node<'_>, origin: Origin<'_>) -> Result<Value, ReferenceError> {
         self.includes += 1;
-        ensure!(origin.depth < MAX_DEPTH && self.includes <= MAX_INCLUDES, "it has a cycle, or too many files");
+        if origin.depth >= MAX_DEPTH || self.includes > MAX_INCLUDES {
+            return Err(ReferenceError::TooManyIncludes);
+        }
 
         let names = if entry.value.is_object() {
             let [path, ..] = entry.only(["path", "project_directory", "env_file"]);
@@ -158,11 +189,14 @@ impl Loader<'_> {
 
         let mut files = Vec::new();
         for name in &names {
-            ensure!(!merge::is_remote(name), "remote files are not supported; download it, and name the copy");
+            if merge::is_remote(name) {
+                return Err(ReferenceError::Remote);
+            }
+
             files.push(self.read(&origin.dir.join(name))?);
         }
 
-        let first = origin.dir.join(names.first().context("`path` is missing; add it")?);
+        let first = origin.dir.join(names.first().ok_or(ReferenceError::NoPath)?);
         let dir = match entry.get("project_directory").text() {
             Some(dir) => origin.dir.join(dir),
             None => parent_dir(&first).to_owned(),
@@ -179,7 +213,7 @@ impl Loader<'_> {
         env_file: &Node<'_>,
         dir: &Path,
         origin: Origin<'_>,
-    ) -> anyhow::Result<BTreeMap<String, String>> {
+    ) -> Result<BTreeMap<String, String>, FileError> {
         let mut paths: Vec<_> = env_file.texts().iter().map(|name| origin.dir.join(name)).collect();
         if paths.is_empty() && dir.join(".env").is_file() {
             paths.push(dir.join(".env"));
@@ -187,25 +221,23 @@ impl Loader<'_> {
 
         let mut variables = BTreeMap::new();
         for path in paths {
-            let context = || format!("failed to read {}", path.display());
-            let text = self.document.sources.read(&path).with_context(context)?;
-            self.document.variables.parse_env_file_into(&text, &mut variables).with_context(context)?;
+            let text = self.document.sources.read(&path).map_err(FileError::reading(&path))?;
+            self.document.variables.parse_env_file_into(&text, &mut variables).map_err(FileError::reading(&path))?;
         }
 
         variables.extend(origin.defaults.clone());
         Ok(variables)
     }
 
-    fn read(&mut self, path: &Path) -> anyhow::Result<Rc<Yaml>> {
-        let context = || format!("failed to read {}", path.display());
-        let real = self.document.sources.resolve(path).with_context(context)?;
+    fn read(&mut self, path: &Path) -> Result<Rc<Yaml>, FileError> {
+        let real = self.document.sources.resolve(path).map_err(FileError::reading(path))?;
         self.document.request(Access::Mount { path: real.clone(), is_writable: false });
         if let Some(file) = self.files.get(&real) {
             return Ok(Rc::clone(file));
         }
 
-        let text = self.document.sources.read_resolved(&real).with_context(context)?;
-        let file = Rc::new(Yaml::parse(&text).with_context(context)?);
+        let text = self.document.sources.read_resolved(&real).map_err(FileError::reading(path))?;
+        let file = Rc::new(Yaml::parse(&text).map_err(FileError::reading(path))?);
         self.files.insert(real, Rc::clone(&file));
         Ok(file)
     }

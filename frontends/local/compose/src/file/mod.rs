@@ -2,6 +2,7 @@
 
 pub(crate) mod discovery;
 pub(crate) mod document;
+pub(crate) mod error;
 pub(crate) mod loader;
 pub(crate) mod merge;
 pub(crate) mod sources;

@@ -7,12 +7,12 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::Context;
 use nix::unistd::geteuid;
 use nova_daemon::files::parent_dir;
 use nova_local::home::Home;
 use nova_local::shares::{SharedPaths, read_text};
 
+use super::error::FileError;
 use super::variables::Variables;
 use super::yaml::Yaml;
 
@@ -45,7 +45,7 @@ pub(crate) struct Sources {
 }
 
 impl Sources {
-    pub(crate) fn new(home: &Home, files: &ProjectFiles) -> anyhow::Result<Self> {
+    pub(crate) fn new(home: &Home, files: &ProjectFiles) -> Result<Self, FileError> {
         let shared = SharedPaths::load(home)?;
         let mut files = files.clone();
         for file in files.compose.iter_mut().chain(&mut files.env) {
@@ -58,7 +58,7 @@ impl Sources {
     }
 
     /// Enters the directory of the first Compose file, which the paths in all of them are relative to.
-    pub(crate) fn enter(home: &Home, files: &ProjectFiles) -> anyhow::Result<Self> {
+    pub(crate) fn enter(home: &Home, files: &ProjectFiles) -> Result<Self, FileError> {
         let sources = Self::new(home, files)?;
         std::env::set_current_dir(sources.dir())?;
         Ok(Self { shared: SharedPaths::load(home)?, ..sources })
@@ -68,15 +68,15 @@ impl Sources {
         parent_dir(&self.file)
     }
 
-    pub(crate) fn read_compose_files(&self) -> anyhow::Result<Vec<Yaml>> {
+    pub(crate) fn read_compose_files(&self) -> Result<Vec<Yaml>, FileError> {
         let mut parsed = vec![self.read_compose_file(&self.file)?];
         for file in self.files.compose.iter().skip(1) {
-            parsed.push(self.read_compose_file(file).with_context(|| format!("failed to read {}", file.display()))?);
+            parsed.push(self.read_compose_file(file).map_err(FileError::reading(file))?);
         }
         Ok(parsed)
     }
 
-    fn read_compose_file(&self, file: &Path) -> anyhow::Result<Yaml> {
+    fn read_compose_file(&self, file: &Path) -> Result<Yaml, FileError> {
         let text = if self.files.is_discovered {
             self.read_discovered(file)?
         } else if file.ends_with(STDIN) {
@@ -88,25 +88,24 @@ impl Sources {
     }
 
     /// Returns the environment of `nova`, with defaults from the user's environment files or from `.env`.
-    pub(crate) fn read_variables(&self) -> anyhow::Result<Variables> {
+    pub(crate) fn read_variables(&self) -> Result<Variables, FileError> {
         let environment =
             std::env::vars_os().map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
         let mut variables = Variables::from_host(environment.flatten());
 
         let mut defaults = BTreeMap::new();
         for file in &self.files.env {
-            let context = || format!("failed to read {}", file.display());
-            let text = self.shared.read(file).with_context(context)?;
-            variables.parse_env_file_into(&text, &mut defaults).with_context(context)?;
+            let text = self.shared.read(file).map_err(FileError::reading(file))?;
+            variables.parse_env_file_into(&text, &mut defaults).map_err(FileError::reading(file))?;
         }
 
         if self.files.env.is_empty() {
             let text = match self.read_discovered(Path::new(".env")) {
                 // Python's virtual environments are often directories of this name.
                 Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory) => String::new(),
-                text => text.context("failed to read .env")?,
+                text => text.map_err(FileError::reading(".env"))?,
             };
-            variables.parse_env_file_into(&text, &mut defaults).context("failed to read .env")?;
+            variables.parse_env_file_into(&text, &mut defaults).map_err(FileError::reading(".env"))?;
         }
 
         variables.add_defaults(defaults);

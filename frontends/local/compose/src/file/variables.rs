@@ -5,8 +5,6 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context, bail, ensure};
-
 /// Linux's `MAX_ARG_STRLEN`, times eight. Each line of an environment file can double the length of a value.
 const MAX_VALUE_LEN: usize = 1 << 20;
 /// Bounds the memory for many references to one long value.
@@ -26,6 +24,31 @@ pub(crate) struct Variables {
     pub(crate) missing: RefCell<BTreeSet<String>>,
     /// Variables that were looked up.
     pub(crate) used: RefCell<BTreeSet<String>>,
+}
+
+/// An invalid expression or environment file.
+#[derive(Debug, thiserror::Error)]
+pub enum VariableError {
+    #[error("line {number}: {cause}")]
+    Line { number: usize, cause: Box<VariableError> },
+    #[error("expected NAME=VALUE")]
+    NotAssignment,
+    #[error("the variables expand to over 64 MiB: use files")]
+    TooMuchExpansion,
+    #[error("the value exceeds 1 MiB: mount it as a file")]
+    LongValue,
+    #[error("{name} is required: export it, or set it in .env")]
+    Required { name: String },
+    #[error("{name} is required: {message}")]
+    RequiredWithMessage { name: String, message: String },
+    #[error("invalid `${{...}}`: use ${{NAME}} or ${{NAME:-DEFAULT}}, or write a literal $ as $$")]
+    InvalidExpression,
+    #[error("`${{...}}` has more than {MAX_NESTING} levels of braces: use fewer")]
+    DeepNesting,
+    #[error("`${{` is not closed: write a literal $ as $$")]
+    OpenBrace,
+    #[error("the quote is not closed")]
+    OpenQuote,
 }
 
 impl Variables {
@@ -55,25 +78,34 @@ impl Variables {
     }
 
     /// Expands `$$`, `$NAME` and `${NAME}` with an optional `-`, `?` or `+` operator.
-    pub(crate) fn interpolate(&self, text: &str) -> anyhow::Result<String> {
+    pub(crate) fn interpolate(&self, text: &str) -> Result<String, VariableError> {
         self.expand(text, &BTreeMap::new())
     }
 
     /// Parses an environment file. Its values may refer to the project's variables and to those in `parsed`.
-    pub(crate) fn parse_env_file_into(&self, text: &str, parsed: &mut BTreeMap<String, String>) -> anyhow::Result<()> {
+    pub(crate) fn parse_env_file_into(
+        &self,
+        text: &str,
+        parsed: &mut BTreeMap<String, String>,
+    ) -> Result<(), VariableError> {
         let text = text.trim_start_matches('\u{feff}').replace("\r\n", "\n");
 
         let mut rest = text.trim_start();
         while !rest.is_empty() {
-            let line = || format!("line {}", text[..text.len() - rest.len()].matches('\n').count() + 1);
-            rest = self.parse_entry(rest, parsed).with_context(line)?.trim_start();
+            match self.parse_entry(rest, parsed) {
+                Ok(after) => rest = after.trim_start(),
+                Err(cause) => {
+                    let number = text[..text.len() - rest.len()].matches('\n').count() + 1;
+                    return Err(VariableError::Line { number, cause: Box::new(cause) });
+                }
+            }
         }
 
         Ok(())
     }
 
     /// Parses one comment or assignment, and returns the text after it.
-    fn parse_entry<'a>(&self, text: &'a str, parsed: &mut BTreeMap<String, String>) -> anyhow::Result<&'a str> {
+    fn parse_entry<'a>(&self, text: &'a str, parsed: &mut BTreeMap<String, String>) -> Result<&'a str, VariableError> {
         let text = text.strip_prefix("export ").unwrap_or(text);
         let (line, next_lines) = text.split_once('\n').unwrap_or((text, ""));
         if line.starts_with('#') {
@@ -82,7 +114,9 @@ impl Variables {
 
         let name = line.split(['=', ':']).next().unwrap_or(line).trim();
         let is_name = !name.is_empty() && name.chars().all(|c| is_name_char(c) || ".-[]".contains(c));
-        ensure!(is_name, "expected NAME=VALUE");
+        if !is_name {
+            return Err(VariableError::NotAssignment);
+        }
 
         let Some((before, unquoted)) = line.split_once(['=', ':']) else {
             if let Some(value) = self.get(name) {
@@ -108,7 +142,7 @@ impl Variables {
     }
 
     /// Like [`Self::interpolate`], with `fallback` for the variables that the project lacks.
-    pub(crate) fn expand(&self, mut text: &str, fallback: &BTreeMap<String, String>) -> anyhow::Result<String> {
+    pub(crate) fn expand(&self, mut text: &str, fallback: &BTreeMap<String, String>) -> Result<String, VariableError> {
         let mut expanded = String::new();
         while let Some((before, after)) = text.split_once('$') {
             expanded += before;
@@ -124,17 +158,22 @@ impl Variables {
 
             let value = self.evaluate(expression, fallback)?;
             self.expanded_len.update(|length| length + value.len());
-            ensure!(self.expanded_len.get() <= MAX_EXPANDED_LEN, "the variables expand to over 64 MiB: use files");
+            if self.expanded_len.get() > MAX_EXPANDED_LEN {
+                return Err(VariableError::TooMuchExpansion);
+            }
 
             expanded += &value;
-            ensure!(expanded.len() <= MAX_VALUE_LEN, "the value exceeds 1 MiB: mount it as a file");
+            if expanded.len() > MAX_VALUE_LEN {
+                return Err(VariableError::LongValue);
+            }
+
             text = rest;
         }
 
         Ok(expanded + text)
     }
 
-    fn evaluate(&self, expression: &str, fallback: &BTreeMap<String, String>) -> anyhow::Result<String> {
+    fn evaluate(&self, expression: &str, fallback: &BTreeMap<String, String>) -> Result<String, VariableError> {
         let (name, operation) = split_name(expression);
         let value = self.get(name).or(fallback.get(name)).cloned();
 
@@ -150,14 +189,16 @@ impl Variables {
             (Some(("-" | "?", _)), Some(value)) => Ok(value),
             (Some(("-", word)), None) | (Some(("+", word)), Some(_)) => self.expand(word, fallback),
             (Some(("+", _)), None) => Ok(String::new()),
-            (Some(("?", "")), None) => bail!("{name} is required: export it, or set it in .env"),
-            (Some(("?", message)), None) => bail!("{name} is required: {message}"),
+            (Some(("?", "")), None) => Err(VariableError::Required { name: name.to_owned() }),
+            (Some(("?", message)), None) => {
+                Err(VariableError::RequiredWithMessage { name: name.to_owned(), message: message.to_owned() })
+            }
             (None, Some(value)) if is_bare_name => Ok(value),
             (None, None) if is_bare_name => {
                 self.missing.borrow_mut().insert(name.to_owned());
                 Ok(String::new())
             }
-            _ => bail!("invalid `${{...}}`: use ${{NAME}} or ${{NAME:-DEFAULT}}, or write a literal $ as $$"),
+            _ => Err(VariableError::InvalidExpression),
         }
     }
 }
@@ -170,11 +211,11 @@ fn split_name(text: &str) -> (&str, &str) {
     text.split_at(text.find(|c| !is_name_char(c)).unwrap_or(text.len()))
 }
 
-fn split_at_closing_brace(text: &str) -> anyhow::Result<(&str, &str)> {
+fn split_at_closing_brace(text: &str) -> Result<(&str, &str), VariableError> {
     let mut depth = 1;
     for (index, c) in text.char_indices() {
         match c {
-            '{' if depth == MAX_NESTING => bail!("`${{...}}` has more than {MAX_NESTING} levels of braces: use fewer"),
+            '{' if depth == MAX_NESTING => return Err(VariableError::DeepNesting),
             '{' => depth += 1,
             '}' if depth == 1 => return Ok((&text[..index], &text[index + 1..])),
             '}' => depth -= 1,
@@ -182,17 +223,17 @@ fn split_at_closing_brace(text: &str) -> anyhow::Result<(&str, &str)> {
         }
     }
 
-    bail!("`${{` is not closed: write a literal $ as $$")
+    Err(VariableError::OpenBrace)
 }
 
 /// Returns the text up to the closing `quote` without its escapes, and the text after it.
-fn unquote(text: &str, quote: char) -> anyhow::Result<(String, &str)> {
+fn unquote(text: &str, quote: char) -> Result<(String, &str), VariableError> {
     let mut value = String::new();
     let mut chars = text.chars();
     loop {
-        match chars.next().context("the quote is not closed")? {
+        match chars.next().ok_or(VariableError::OpenQuote)? {
             c if c == quote => return Ok((value, chars.as_str())),
-            '\\' => match (chars.next().context("the quote is not closed")?, quote) {
+            '\\' => match (chars.next().ok_or(VariableError::OpenQuote)?, quote) {
                 ('n', '"') => value.push('\n'),
                 ('r', '"') => value.push('\r'),
                 ('t', '"') => value.push('\t'),

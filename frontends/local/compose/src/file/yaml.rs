@@ -2,10 +2,11 @@
 
 use std::fmt;
 
-use anyhow::ensure;
 use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Value};
 use serde_saphyr::{NonFiniteFloatPolicy, Tagged};
+
+use super::error::FileError;
 
 /// The keys that lead to a value.
 pub(crate) type KeyPath = Vec<String>;
@@ -22,7 +23,7 @@ pub(crate) struct Yaml {
 struct YamlVisitor;
 
 impl Yaml {
-    pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
+    pub(crate) fn parse(text: &str) -> Result<Self, FileError> {
         // As in Compose, `no` is a string and `0755` is octal. A snippet could show a password. The budget's absolute
         // limits still bound the expansion of aliases.
         let options = serde_saphyr::options! {
@@ -33,8 +34,10 @@ impl Yaml {
             budget: serde_saphyr::budget! { enforce_alias_anchor_ratio: false },
         };
 
-        let file: Self = serde_saphyr::from_str_with_options(text, options)?;
-        ensure!(file.value.is_object() || file.value.is_null(), "expected a mapping with `services`");
+        let file: Self = serde_saphyr::from_str_with_options(text, options).map_err(Box::new)?;
+        if !file.value.is_object() && !file.value.is_null() {
+            return Err(FileError::NotMapping);
+        }
         Ok(file)
     }
 

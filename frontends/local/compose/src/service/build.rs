@@ -9,10 +9,11 @@ use std::path::{Path, PathBuf};
 use nova_build::{Build, BuildContext, BuildSpec, Dockerfile, builder_workload};
 use nova_local::rules::slug;
 use nova_local::shares::SharedPaths;
-use nova_local_client::{AccessRequest, Draft, LocalNode};
+use nova_local_client::{AccessRequest, Draft, DraftError, LocalNode};
 use sha2::{Digest, Sha256};
 
 use super::settings;
+use crate::error::ProjectError;
 use crate::file::document::Node;
 use crate::file::merge;
 
@@ -88,7 +89,7 @@ impl BuildSettings {
     }
 
     /// Returns the name of the image in the store. Services with the same inputs have one image.
-    pub(crate) fn tag(&self, project: &str, scope: &str) -> anyhow::Result<String> {
+    pub(crate) fn tag(&self, project: &str, scope: &str) -> Result<String, serde_json::Error> {
         let hash = Sha256::digest(serde_json::to_vec(&(scope, &self.inputs))?);
         Ok(format!("localhost/compose/{}:{}", slug(project), hex::encode(&hash[..10])))
     }
@@ -100,9 +101,11 @@ impl BuildSettings {
         scope: String,
         flags: &AccessRequest,
         shared: &SharedPaths,
-    ) -> anyhow::Result<PlannedBuild> {
+    ) -> Result<PlannedBuild, ProjectError> {
         let BuildInputs { context, dockerfile, inline, args, target, labels } = self.inputs.clone();
-        anyhow::ensure!(!merge::is_remote(&context), "a remote context is not supported; clone it, and name the copy");
+        if merge::is_remote(&context) {
+            return Err(ProjectError::RemoteContext);
+        }
 
         let context = shared.resolve_mount(&context)?;
         let path = dockerfile.map(|name| shared.resolve(&context.join(name))).transpose()?;
@@ -124,7 +127,7 @@ impl BuildSettings {
         Ok(PlannedBuild { build, builder: self.builder(node, flags, shared)?, context, dockerfile: path })
     }
 
-    fn builder(&self, node: &LocalNode, flags: &AccessRequest, shared: &SharedPaths) -> anyhow::Result<Draft> {
+    fn builder(&self, node: &LocalNode, flags: &AccessRequest, shared: &SharedPaths) -> Result<Draft, DraftError> {
         let mut rules = self.rules.clone();
         if !self.is_offline {
             rules.allow.extend_from_slice(&flags.allow);

@@ -1,11 +1,10 @@
 //! The `secrets` and `configs` of a service. Unlike with `x-nova.secrets`, the app sees their contents.
 
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, bail};
 use nova_model::spec::{GuestSpec, MountSpec};
 use nova_proto::container::InlineFile;
 
@@ -25,6 +24,17 @@ enum Contents {
     },
     /// A directory, or a large or binary file.
     Shared(String),
+}
+
+/// A secret or config whose contents are unavailable.
+#[derive(Debug, thiserror::Error)]
+enum ContentsError {
+    #[error("failed to read {path}: {cause}")]
+    Read { path: String, cause: io::Error },
+    #[error("{name} is not set; export it, or set it in .env")]
+    Unset { name: String },
+    #[error("declare it with `file`, `environment` or `content`")]
+    NoSource,
 }
 
 /// Adds the files of the service.
@@ -76,24 +86,24 @@ fn add(node: &Node<'_>, target: PathBuf, contents: Contents, guest: &mut GuestSp
     }
 }
 
-fn read(definition: &Node<'_>) -> anyhow::Result<Contents> {
+fn read(definition: &Node<'_>) -> Result<Contents, ContentsError> {
     let [file, environment, content, ..] = definition.only(["file", "environment", "content", "name", "external"]);
     if let Some(path) = file.non_empty() {
-        return read_file(definition, &path).with_context(|| format!("failed to read {path}"));
+        return read_file(definition, &path).map_err(|cause| ContentsError::Read { path, cause });
     }
 
     let text = if let Some(name) = environment.non_empty() {
         let value = definition.document.variables.get(&name);
-        value.with_context(|| format!("{name} is not set; export it, or set it in .env"))?.clone()
+        value.ok_or(ContentsError::Unset { name })?.clone()
     } else if let Some(text) = content.text() {
         text
     } else {
-        bail!("declare it with `file`, `environment` or `content`");
+        return Err(ContentsError::NoSource);
     };
     Ok(Contents::Text { text, mode: DEFAULT_MODE })
 }
 
-fn read_file(definition: &Node<'_>, path: &str) -> anyhow::Result<Contents> {
+fn read_file(definition: &Node<'_>, path: &str) -> io::Result<Contents> {
     let sources = &definition.document.sources;
     let real = sources.resolve(path.as_ref())?;
     let metadata = real.metadata()?;
@@ -108,7 +118,7 @@ fn read_file(definition: &Node<'_>, path: &str) -> anyhow::Result<Contents> {
         Ok(text) if !text.contains('\0') => {
             Ok(Contents::Text { text, mode: DEFAULT_MODE | (metadata.mode() & EXECUTABLE) })
         }
-        Err(error) if error.kind() != ErrorKind::InvalidData => Err(error.into()),
+        Err(error) if error.kind() != ErrorKind::InvalidData => Err(error),
         _ => Ok(Contents::Shared(path.to_owned())),
     }
 }

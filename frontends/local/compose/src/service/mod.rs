@@ -11,11 +11,10 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use anyhow::Context;
 use nova_local::compat::{self, Ignored};
 use nova_local_api::{ExposedPort, PublishedPort, Workload};
 use nova_local_client::values::{parse_isolation, parse_millis};
-use nova_local_client::{AccessRequest, Preset, parse_grant};
+use nova_local_client::{AccessRequest, ParseGrantError, Preset, PresetError, parse_grant};
 use nova_model::spec::{HealthcheckSpec, MountSpec};
 use nova_registry::PullPolicy;
 
@@ -23,6 +22,7 @@ use self::build::BuildSettings;
 use self::mounts::{VolumeSource, Volumes};
 use self::naming::Naming;
 use crate::file::document::Node;
+use crate::file::error::FileError;
 
 /// A service of a Compose file.
 #[derive(Default)]
@@ -310,13 +310,13 @@ fn env_files(list: &Node<'_>) -> BTreeMap<String, String> {
         };
 
         if let Some(path) = path {
-            node.check(env_file(&node, &path, &mut variables).with_context(|| format!("failed to read {path}")));
+            node.check(env_file(&node, &path, &mut variables).map_err(FileError::reading(&path)));
         }
     }
     variables
 }
 
-fn env_file(node: &Node<'_>, path: &str, variables: &mut BTreeMap<String, String>) -> anyhow::Result<()> {
+fn env_file(node: &Node<'_>, path: &str, variables: &mut BTreeMap<String, String>) -> Result<(), FileError> {
     let is_optional = node.get("required").boolean() == Some(false);
     let text = match node.document.sources.read(path.as_ref()) {
         Err(error) if error.kind() == ErrorKind::NotFound && is_optional => return Ok(()),
@@ -324,7 +324,7 @@ fn env_file(node: &Node<'_>, path: &str, variables: &mut BTreeMap<String, String
     };
 
     if *node.get("format").value != "raw" {
-        return node.document.variables.parse_env_file_into(&text, variables);
+        return Ok(node.document.variables.parse_env_file_into(&text, variables)?);
     }
 
     let lines = text.lines().map(str::trim_start).filter(|line| !line.starts_with('#'));
@@ -374,13 +374,13 @@ fn access_request(node: &Node<'_>) -> AccessRequest {
     }
 }
 
-fn check_grant(text: &str) -> anyhow::Result<String> {
+fn check_grant(text: &str) -> Result<String, ParseGrantError> {
     parse_grant(text)?;
     Ok(text.to_owned())
 }
 
 /// Checks a comma-separated list of presets.
-fn preset_names(text: &str) -> anyhow::Result<Vec<String>> {
+fn preset_names(text: &str) -> Result<Vec<String>, PresetError> {
     let names: Vec<_> = text.split(',').map(str::to_owned).collect();
     for name in &names {
         Preset::built_in(name)?;

@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context, bail};
+use nova_local::home::StateError;
 use nova_local::names::{self, parse_alias};
 use nova_local::rules::slug;
 use nova_local::volume::VolumeOwners;
 use nova_local_api::{ServiceNames, Workload};
 use sha2::{Digest, Sha256};
 
+use crate::error::ProjectError;
 use crate::file::document::Node;
 
 /// Leaves room for a [`suffix`] within the 63 characters of a workload's name.
@@ -74,7 +75,7 @@ impl Naming {
     }
 
     /// Returns the name of the service's workload: its `container_name` or `PROJECT-SERVICE`, unless that is taken.
-    pub(crate) fn workload_name(&self, project: &str, all: &[Workload]) -> anyhow::Result<String> {
+    pub(crate) fn workload_name(&self, project: &str, all: &[Workload]) -> Result<String, ProjectError> {
         let service = &self.names.name;
         let mut stem = slug(&format!("{project}-{service}"));
         if names::parse(&stem).is_err() {
@@ -89,14 +90,16 @@ impl Naming {
         for name in candidates.filter(|name| nova_model::parse_workload_id(name).is_ok()) {
             match all.iter().find(|other| other.name == name) {
                 // It may be this service, which must not run twice on the same volumes.
-                Some(Workload { damage: Some(damage), .. }) => bail!("{damage}"),
+                Some(Workload { damage: Some(damage), .. }) => {
+                    return Err(StateError::DamagedRecord { damage: damage.clone() }.into());
+                }
                 Some(own) if own.project.as_deref() == Some(project) && own.short_name() == service => return Ok(name),
                 Some(_) => {}
                 None => free = free.or(Some(name)),
             }
         }
 
-        free.with_context(|| format!("all names for {service} are taken: set `container_name`"))
+        free.ok_or_else(|| ProjectError::NamesTaken { service: service.clone() })
     }
 
     fn alias(&mut self, node: &Node<'_>) -> Option<String> {

@@ -4,7 +4,7 @@
 
 use nova_local::compat::{self, Ignored, Refusal};
 use nova_model::spec::GuestSpec;
-use nova_registry::parse_platform;
+use nova_registry::{PlatformError, parse_platform};
 
 use crate::file::document::Node;
 
@@ -53,7 +53,7 @@ pub(crate) fn deploy(node: &Node<'_>, guest: &mut GuestSpec) {
 }
 
 /// Accepts the spellings of the host's platform.
-pub(crate) fn platform(text: &str) -> Result<(), String> {
+pub(crate) fn platform(text: &str) -> Result<(), PlatformError> {
     let text = text.to_ascii_lowercase().replace("x86_64", "amd64").replace("aarch64", "arm64");
     match text.split('/').collect::<Vec<_>>()[..] {
         ["linux"] => Ok(()),

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use anyhow::ensure;
 use regex::bytes::{Regex, RegexBuilder};
 use serde::Deserialize;
 
@@ -24,18 +23,36 @@ enum Values {
     Set(BTreeMap<String, bool>),
 }
 
+/// An invalid `filters` parameter.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FilterError {
+    #[error("{key:?} is not supported: use {supported}")]
+    Unsupported { key: String, supported: String },
+    #[error("{key:?} has more than {MAX_VALUES} values: use several requests")]
+    TooManyValues { key: String },
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Pattern(#[from] regex::Error),
+}
+
 impl Filters {
     /// Fails for a filter that is not `supported`, since clients delete the objects that a list returns.
-    pub(super) fn parse(json: &str, supported: &[&str]) -> anyhow::Result<Self> {
+    pub(super) fn parse(json: &str, supported: &[&str]) -> Result<Self, FilterError> {
         let mut values = BTreeMap::new();
         for (key, list) in serde_json::from_str::<BTreeMap<String, Values>>(json)? {
-            ensure!(supported.contains(&key.as_str()), "{key:?} is not supported: use {}", supported.join(", "));
+            if !supported.contains(&key.as_str()) {
+                return Err(FilterError::Unsupported { key, supported: supported.join(", ") });
+            }
 
             let list = match list {
                 Values::List(list) => list,
                 Values::Set(set) => set.into_keys().collect(),
             };
-            ensure!(list.len() <= MAX_VALUES, "{key:?} has more than {MAX_VALUES} values: use several requests");
+            if list.len() > MAX_VALUES {
+                return Err(FilterError::TooManyValues { key });
+            }
+
             values.insert(key, list);
         }
 

@@ -169,12 +169,13 @@ fn run(server: &Server, job: BuildJob, options: &BuildOptions, progress: &Progre
 
 fn execute(server: &Server, job: BuildJob, options: &BuildOptions, progress: Option<&Progress<'_>>) -> Result<Image> {
     let shared = SharedPaths::load(&server.home)?;
-    let build = Build::prepare(job.spec, &shared)?;
+    let build = Build::prepare(job.spec, &shared).map_err(ApiError::internal)?;
 
     let mut workload = builder_workload();
     job.limits.apply(&mut workload.guest);
 
-    let mut builder = Draft::new(&server.local, workload, &AccessRequest::default(), shared)?;
+    let mut builder =
+        Draft::new(&server.local, workload, &AccessRequest::default(), shared).map_err(ApiError::internal)?;
     builder.set_emulation(server.ceiling.allows_emulation);
     for (credential, value) in job.access.apply(&mut builder.workload) {
         builder.secrets.push((credential, value.into_bytes().into()));
@@ -185,7 +186,9 @@ fn execute(server: &Server, job: BuildJob, options: &BuildOptions, progress: Opt
         None => Box::new(io::sink()),
     };
     let mut output = BuildOutput { writer: &mut writer, denials: &*server.output.denials };
-    Ok(build.run(&server.local, builder, &mut |name| Ok(base_image(server, name, options, progress)?), &mut output)?)
+    let built =
+        build.run(&server.local, builder, &mut |name| Ok(base_image(server, name, options, progress)?), &mut output);
+    built.map_err(ApiError::internal)
 }
 
 fn base_image(server: &Server, name: &str, options: &BuildOptions, progress: Option<&Progress<'_>>) -> Result<Image> {

@@ -107,7 +107,7 @@ pub(super) fn pull(
 }
 
 fn to_api_error(error: PullError) -> ApiError {
-    match error.kind {
+    match error.kind() {
         PullErrorKind::InvalidName => ApiError::invalid(error),
         // Clients recognize this phrase.
         PullErrorKind::NotFound | PullErrorKind::Denied => ApiError::not_found(format!("No such image: {error}")),

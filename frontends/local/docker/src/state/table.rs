@@ -5,11 +5,12 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use anyhow::Context;
 use nova_daemon::files::unless_missing;
-use nova_local::home::write_private;
+use nova_local::home::{StateError, write_private};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+
+use crate::error::ServeError;
 
 /// A map in memory, with one JSON file per entry.
 pub(crate) struct Table<T> {
@@ -18,7 +19,7 @@ pub(crate) struct Table<T> {
 }
 
 impl<T: Serialize + DeserializeOwned> Table<T> {
-    pub(crate) fn open(dir: PathBuf) -> anyhow::Result<Self> {
+    pub(crate) fn open(dir: PathBuf) -> Result<Self, ServeError> {
         fs::create_dir_all(&dir)?;
 
         let mut entries = BTreeMap::new();
@@ -28,7 +29,7 @@ impl<T: Serialize + DeserializeOwned> Table<T> {
             let Some(key) = name.strip_suffix(".json").filter(|key| !key.starts_with('.')) else { continue };
 
             let value = serde_json::from_slice(&fs::read(&path)?);
-            let value = value.with_context(|| format!("failed to read {}; repair or delete it", path.display()))?;
+            let value = value.map_err(|cause| ServeError::DamagedRecord { path: path.clone(), cause })?;
             entries.insert(key.to_owned(), value);
         }
 
@@ -44,7 +45,7 @@ impl<T: Serialize + DeserializeOwned> Table<T> {
     }
 
     /// Saves an entry. The caller has checked that `key` is a plain file name.
-    pub(crate) fn insert(&self, key: &str, value: T) -> anyhow::Result<Arc<T>> {
+    pub(crate) fn insert(&self, key: &str, value: T) -> Result<Arc<T>, StateError> {
         write_private(&self.path(key), &serde_json::to_vec(&value)?)?;
 
         let value = Arc::new(value);
@@ -52,7 +53,7 @@ impl<T: Serialize + DeserializeOwned> Table<T> {
         Ok(value)
     }
 
-    pub(crate) fn remove(&self, key: &str) -> anyhow::Result<()> {
+    pub(crate) fn remove(&self, key: &str) -> Result<(), StateError> {
         if lock(&self.entries).remove(key).is_some() {
             unless_missing(fs::remove_file(self.path(key)))?;
         }
