@@ -34,6 +34,7 @@ pub enum ProxyBypass {
 }
 
 impl ProxyBypass {
+    /// Returns whether `host` is dialed directly.
     pub fn matches(&self, host: &Host) -> bool {
         match self {
             Self::Host(name) => name == host,

@@ -1,12 +1,19 @@
-//! The supervisor's validated configuration. Each component receives only its own section.
+//! `supervisor.toml`, the contract between the network supervisor and the programs that start it.
 //!
-//! [`Config::load`] reads `supervisor.toml` and reports all errors at once. Generic parsing lives in
-//! [`nova_daemon::config`].
+//! | Type | Purpose |
+//! |---|---|
+//! | [`Config`] | The validated settings. Each of the supervisor's components receives only its own section |
+//! | [`file::ConfigFile`] | The keys as they are written, which generators serialize |
+//! | [`PartialConfig`] | An operator's template or overrides, to which an agent adds a `ConfigFile` |
+//!
+//! [`Config::load`] reports all errors at once. Generic parsing lives in [`nova_daemon::config`].
 
 mod credentials;
 mod egress;
+pub mod file;
 mod host_services;
 mod identity;
+mod partial;
 mod sections;
 mod selector;
 mod tables;
@@ -22,16 +29,19 @@ use nova_daemon::audit::LogLimits;
 use nova_daemon::config::{self, SandboxConfig};
 use nova_daemon::report::Report;
 use nova_model::{LoopbackMap, WorkloadRef};
+use serde::{Deserialize, Serialize};
 
 pub use credentials::{CredentialConfig, VaultConfig, VaultLogin};
 pub use egress::{EgressConfig, ProxyBypass, ProxyConfig, ProxyUrl};
 pub use host_services::HostService;
 pub use identity::{IdentityConfig, SpireConfig};
+pub use partial::{PartialConfig, PartialConfigError};
 pub use selector::SelectorTemplate;
 pub use url::{ServiceTransport, ServiceUrl};
 
 /// Whether development-only features are allowed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Mode {
     /// Rejects every setting that is unsafe outside a lab.
     Production,
@@ -316,7 +326,8 @@ pub struct ResolverConfig {
 
 /// The rules whose hosts may resolve into 198.18.0.0/15. Some VPN clients answer every query with such a "fake IP", and
 /// look up the real address themselves, where the SSRF guard cannot check it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum FakeIpPolicy {
     /// Those that list the address.
     Listed,
@@ -327,11 +338,13 @@ pub enum FakeIpPolicy {
 }
 
 /// The source address of DNS queries.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum DnsSource {
-    Address(IpAddr),
     /// The address of the workload whose call needs the lookup.
     Workload,
+    #[serde(untagged)]
+    Address(IpAddr),
 }
 
 /// The `[audit]` section.

@@ -11,38 +11,15 @@ use nova_daemon::report::Report;
 use nova_model::{DEV_TRUST_DOMAIN, LoopbackMap};
 use nova_proto::link::{GUEST_PORT, HOST_PORT, MIN_GUEST_PORT};
 use nova_proto::uds::ROOT;
+use strum::VariantNames;
 
+use crate::file::SectionName;
 use crate::identity::IdentityConfig;
 use crate::{
     AuditConfig, BundleSource, Config, DnsSource, EndpointSource, FakeIpPolicy, GuestConfig, HttpSource,
     InterceptionConfig, Mode, NodeConfig, PolicyConfig, ResolverConfig, RouteConfig, ServiceTransport, SocketConfig,
     TrustConfig, credentials, egress, tables, value,
 };
-
-const SECTIONS: [&str; 22] = [
-    "node",
-    "endpoints",
-    "policy",
-    "identity",
-    "guests",
-    "sockets",
-    "routes",
-    "resolver",
-    "audit",
-    "admin",
-    "metrics",
-    "sandbox",
-    "lab",
-    "certificates",
-    "tokens",
-    "credentials",
-    "egress",
-    "proxies",
-    "host_services",
-    "interception",
-    "headers",
-    "files",
-];
 
 const DEFAULT_POLL_WAIT: Duration = Duration::from_secs(30);
 /// Most intermediate proxies close idle connections sooner than this.
@@ -78,7 +55,7 @@ pub(crate) fn parse(text: &str, file: &Path) -> Result<Config, Report> {
 }
 
 fn parse_sections(document: &Document<'_>) -> Option<Config> {
-    document.deny_unknown_sections(&SECTIONS);
+    document.deny_unknown_sections(SectionName::VARIANTS);
     let (node, run_dir, context) = parse_node(document);
     let endpoints = parse_endpoints(document);
     let policy = parse_policy(document);
@@ -99,7 +76,7 @@ fn parse_sections(document: &Document<'_>) -> Option<Config> {
     let credentials = credentials::parse_credentials(document, context.dev);
     let egress = egress::parse_egress(document);
     let metrics_port = metrics.as_ref().map(|metrics| metrics.listen.port().saturating_sub(context.slot.into()));
-    let host_services = super::host_services::parse(document, metrics_port, subnets);
+    let host_services = crate::host_services::parse(document, metrics_port, subnets);
     let interception = parse_interception(document, context.dev);
     let identity_headers = parse_identity_headers(document);
 

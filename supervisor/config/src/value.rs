@@ -38,7 +38,7 @@ pub(crate) fn algorithm(value: &DeValue<'_>) -> ParseResult<jsonwebtoken::Algori
 }
 
 /// Parses the inline table of a federated trust domain.
-pub(crate) fn federated(value: &DeValue<'_>) -> ParseResult<super::FederatedConfig> {
+pub(crate) fn federated(value: &DeValue<'_>) -> ParseResult<crate::FederatedConfig> {
     let remedy = "write {trust_domain = \"partner.example\", bundle = \"partner.pem\", name = \"partner\"}";
     let table = value.as_table().ok_or_else(|| InvalidValueError::new("is not a table", remedy))?;
     let known_keys = ["trust_domain", "bundle", "name"];
@@ -56,7 +56,7 @@ pub(crate) fn federated(value: &DeValue<'_>) -> ParseResult<super::FederatedConf
 
     let name = match table.get("name") {
         Some(value) => text(value.get_ref())?.to_owned(),
-        None => super::FederatedConfig::default_name(&trust_domain),
+        None => crate::FederatedConfig::default_name(&trust_domain),
     };
 
     let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
@@ -65,25 +65,25 @@ pub(crate) fn federated(value: &DeValue<'_>) -> ParseResult<super::FederatedConf
         return Err(InvalidValueError::new(format!("{name:?} is not a valid external CA name"), remedy));
     }
 
-    Ok(super::FederatedConfig { trust_domain, bundle, name })
+    Ok(crate::FederatedConfig { trust_domain, bundle, name })
 }
 
 /// Parses the full URL of a bundle or JWKS.
-pub(crate) fn resource_url(value: &DeValue<'_>) -> ParseResult<super::url::ServiceUrl> {
+pub(crate) fn resource_url(value: &DeValue<'_>) -> ParseResult<crate::url::ServiceUrl> {
     let remedy = "use https://host/path, http://127.0.0.1:port/path or unix:///run/x.sock:/path";
     let text = text(value)?;
-    super::url::parse(text).map_err(|error| InvalidValueError::new(format_url_error(text, &error), remedy))
+    crate::url::parse(text).map_err(|error| InvalidValueError::new(format_url_error(text, &error), remedy))
 }
 
 /// Parses a base URL without a path.
-pub(crate) fn server_url(value: &DeValue<'_>) -> ParseResult<super::url::ServiceUrl> {
+pub(crate) fn server_url(value: &DeValue<'_>) -> ParseResult<crate::url::ServiceUrl> {
     let remedy = "use https://host:port or unix:///run/x.sock, without a path";
     let text = text(value)?;
-    super::url::parse_server(text).map_err(|error| InvalidValueError::new(format_url_error(text, &error), remedy))
+    crate::url::parse_server(text).map_err(|error| InvalidValueError::new(format_url_error(text, &error), remedy))
 }
 
 /// Formats a URL error. Omits a URL with user information, which may include a password.
-fn format_url_error(url: &str, error: &super::url::UrlError) -> String {
+fn format_url_error(url: &str, error: &crate::url::UrlError) -> String {
     if url.contains('@') { format!("the URL {error}") } else { format!("{url:?} {error}") }
 }
 

@@ -1,4 +1,10 @@
-//! Parsing and validation of `syscalls.toml`.
+//! The files through which a node agent drives the syscall supervisor.
+//!
+//! Generators serialize a [`file::ConfigFile`] as `syscalls.toml`, and [`Config::load`] validates it. The agent lists
+//! its guests in an [`EndpointsFile`].
+
+mod endpoints;
+pub mod file;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -8,6 +14,8 @@ use nova_daemon::config::{self, Document, SandboxConfig, value};
 use nova_daemon::report::Report;
 use nova_profile::store::ProfileConfig;
 use nova_proto::link::{MIN_GUEST_PORT, SYSCALL_PORT};
+
+pub use self::endpoints::{EndpointEntry, EndpointsFile};
 
 /// Default audit log quota per guest, in bytes per hour.
 const DEFAULT_BYTES_PER_HOUR: u64 = 16 * 1024 * 1024;
@@ -65,11 +73,6 @@ pub struct AuditConfig {
 }
 
 impl Config {
-    /// Returns the vsock port that guests connect to.
-    pub fn port(&self) -> u32 {
-        self.guests.port
-    }
-
     /// Reads and validates a configuration file, reporting all errors at once.
     pub fn load(path: &Path) -> Result<Self, Report> {
         Self::parse(&config::read(path)?, path)
@@ -77,53 +80,61 @@ impl Config {
 
     fn parse(text: &str, path: &Path) -> Result<Self, Report> {
         let document = Document::new(text, path);
-        let sections =
-            ["node", "endpoints", "profiles", "recording", "guests", "audit", "admin", "metrics", "sandbox", "files"];
-        document.deny_unknown_sections(&sections);
-
-        let (node, sandbox) = parse_node(&document);
-        let mut section = document.section("endpoints");
-        let endpoints = section.file("file", "set it to the path of the endpoints file, such as \"endpoints.yaml\"");
-        section.finish();
-
-        let profiles = parse_profiles(&document);
-        let mut section = document.optional_section("recording");
-        let recordings = section.optional_file("dir");
-        section.finish();
-
-        let guests = parse_guests(&document);
-        let audit = parse_audit(&document);
-        let socket = config::admin_socket(&document);
-        let metrics = config::metrics(&document, 0, &[]);
-        let file_poll_interval = config::file_poll_interval(&document);
+        let config = parse_sections(&document);
         document.finish()?;
-
-        let assemble = || {
-            let (node, record, hold, run_as) = node?;
-            Some(Self {
-                node,
-                record,
-                recordings,
-                hold,
-                run_as,
-                file_poll_interval,
-                endpoints: endpoints?,
-                profiles: profiles?,
-                guests: guests?,
-                audit: audit?,
-                socket: socket?,
-                metrics,
-                sandbox,
-            })
-        };
-        assemble().ok_or_else(Report::default)
+        // Unreachable: `finish` has already returned an error for any missing value.
+        config.ok_or_else(Report::default)
     }
 }
 
-/// The `[node]` section's `id`, `record`, `hold` and `run_as`.
-type NodeSection = (String, bool, Option<Duration>, Option<(u32, u32)>);
+/// The validated `[node]` section.
+struct NodeConfig {
+    id: String,
+    record: bool,
+    hold: Option<Duration>,
+    run_as: Option<(u32, u32)>,
+}
 
-fn parse_node(document: &Document<'_>) -> (Option<NodeSection>, SandboxConfig) {
+fn parse_sections(document: &Document<'_>) -> Option<Config> {
+    let sections =
+        ["node", "endpoints", "profiles", "recording", "guests", "audit", "admin", "metrics", "sandbox", "files"];
+    document.deny_unknown_sections(&sections);
+
+    let (node, sandbox) = parse_node(document);
+    let mut section = document.section("endpoints");
+    let endpoints = section.file("file", "set it to the path of the endpoints file, such as \"endpoints.yaml\"");
+    section.finish();
+
+    let profiles = parse_profiles(document);
+    let mut section = document.optional_section("recording");
+    let recordings = section.optional_file("dir");
+    section.finish();
+
+    let guests = parse_guests(document);
+    let audit = parse_audit(document);
+    let socket = config::admin_socket(document);
+    let metrics = config::metrics(document, 0, &[]);
+    let file_poll_interval = config::file_poll_interval(document);
+
+    let NodeConfig { id, record, hold, run_as } = node?;
+    Some(Config {
+        node: id,
+        record,
+        recordings,
+        hold,
+        run_as,
+        file_poll_interval,
+        endpoints: endpoints?,
+        profiles: profiles?,
+        guests: guests?,
+        audit: audit?,
+        socket: socket?,
+        metrics,
+        sandbox,
+    })
+}
+
+fn parse_node(document: &Document<'_>) -> (Option<NodeConfig>, SandboxConfig) {
     let mut section = document.section("node");
     let id = section.required("id", value::dns_name, "set it to the node's name, such as \"node-1\"");
     let mode = section.optional("mode", value::one_of(&["production", "dev"]));
@@ -144,7 +155,7 @@ fn parse_node(document: &Document<'_>) -> (Option<NodeSection>, SandboxConfig) {
 
     let run_as = config::run_as(&mut section);
     section.finish();
-    (id.map(|id| (id, record, hold, run_as)), config::sandbox(document, !is_production))
+    (id.map(|id| NodeConfig { id, record, hold, run_as }), config::sandbox(document, !is_production))
 }
 
 fn parse_profiles(document: &Document<'_>) -> Option<ProfileConfig> {

@@ -31,6 +31,8 @@ pub mod bundles;
 mod client;
 #[cfg(feature = "node")]
 mod config;
+#[cfg(feature = "config")]
+pub mod config_schema;
 #[cfg(feature = "node")]
 pub mod endpoint;
 #[cfg(feature = "node")]

@@ -6,6 +6,7 @@
 
 mod common;
 mod document;
+pub mod file;
 pub mod value;
 
 pub use common::{

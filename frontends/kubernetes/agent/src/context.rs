@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use nova_kube_api::node_config::{NodeConfigSpec, NodeConfigStatus};
+use nova_supervisor_config::PartialConfig;
 use tokio::sync::watch;
 
 use crate::install::kata::KataOptions;
@@ -41,7 +42,7 @@ pub(crate) struct Options {
     pub(crate) host_services: Vec<HostService>,
     /// TOML to merge into the supervisors' configuration
     #[arg(long, value_name = "TOML", default_value = "", hide_default_value = true)]
-    pub(crate) extra_config: toml::Table,
+    pub(crate) extra_config: PartialConfig,
     /// How long connections may stay open on a supervisor that is being replaced
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=300))]
     pub(crate) drain_seconds: u64,

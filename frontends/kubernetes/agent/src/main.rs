@@ -29,7 +29,6 @@ mod secrets;
 mod services;
 mod supervisors;
 mod syscalls;
-mod tables;
 
 use std::ffi::OsString;
 use std::io::{Write, stderr};

@@ -3,14 +3,16 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use nova_agent::Agent;
 use nova_agent::cli::RunOptions;
+use nova_daemon::config::file::SandboxSection;
 use nova_kube_api::node_config::NodeConfigSpec;
-use toml::{Table, toml};
+use nova_supervisor_config::PartialConfig;
+use nova_syscall_config::file::ConfigFile;
 
 use crate::context::{Context, Options};
 use crate::paths::{self, SUPERVISOR_UID};
@@ -30,23 +32,9 @@ pub(crate) fn prepare(options: &Options, agent: &mut RunOptions) -> anyhow::Resu
     files::create_dir(&state, 0o700, Some(UID))?;
     files::create_dir(&Path::new(INPUTS).join("profiles"), 0o755, None)?;
 
-    let text = |path: PathBuf| path.display().to_string();
-    let config = toml! {
-        node = { id = (options.node.as_str()), uid = (UID), gid = (SUPERVISOR_UID) }
-        endpoints = { file = (format!("{INPUTS}/endpoints.yaml")) }
-        guests = { root = (paths::GUESTS), vsock = (options.kata) }
-        audit = { file = (text(paths::syscall_audit_file())), retain_bytes = (crate::logs::AUDIT_RETAIN_BYTES) }
-        sandbox = (sandbox_section(&options.extra_config))
-        admin = { socket = (text(run.join("syscalls.sock"))) }
-
-        [profiles]
-        dir = (format!("{INPUTS}/profiles"))
-        keys = (format!("{}/keys.json", paths::SECRETS))
-        serials = (text(state.join("serials.json")))
-    };
-
+    let config = toml::to_string(&config_file(options, &run, &state))?;
     let path = Path::new(paths::CONFIG).join("syscalls.toml");
-    files::write(&path, config.to_string().as_bytes(), 0o644, None)?;
+    files::write(&path, config.as_bytes(), 0o644, None)?;
 
     agent.syscalls = Some(path.clone());
     agent.syscalls_optional = true;
@@ -54,11 +42,29 @@ pub(crate) fn prepare(options: &Options, agent: &mut RunOptions) -> anyhow::Resu
     Ok(())
 }
 
+fn config_file(options: &Options, run: &Path, state: &Path) -> ConfigFile {
+    let mut config = ConfigFile { sandbox: sandbox_section(&options.extra_config), ..ConfigFile::default() };
+    config.node.id = Some(options.node.clone());
+    config.node.uid = Some(UID);
+    config.node.gid = Some(SUPERVISOR_UID);
+
+    config.endpoints.file = Some(Path::new(INPUTS).join("endpoints.yaml"));
+    config.guests.root = Some(paths::GUESTS.into());
+    config.guests.vsock = Some(options.kata);
+
+    config.profiles.dir = Some(Path::new(INPUTS).join("profiles"));
+    config.profiles.keys = Some(Path::new(paths::SECRETS).join("keys.json"));
+    config.profiles.serials = Some(state.join("serials.json"));
+
+    config.audit.file = Some(paths::syscall_audit_file());
+    config.audit.retain_bytes = Some(crate::logs::AUDIT_RETAIN_BYTES.into());
+    config.admin.socket = Some(run.join("syscalls.sock"));
+    config
+}
+
 /// Takes the one setting of the supervisors' `[sandbox]` that describes the node. The others could expose their keys.
-fn sandbox_section(extra_config: &Table) -> Table {
-    let Some(toml::Value::Table(mut section)) = extra_config.get("sandbox").cloned() else { return Table::new() };
-    section.retain(|key, _| key == "allow_no_landlock");
-    section
+fn sandbox_section(extra_config: &PartialConfig) -> SandboxSection {
+    SandboxSection { allow_no_landlock: extra_config.allow_no_landlock(), ..SandboxSection::default() }
 }
 
 /// Keeps the profile directory equal to the NodeConfig.
@@ -127,9 +133,10 @@ mod tests {
 
     #[test]
     fn inherits_only_landlock_exception() {
-        let extra_config = toml! { sandbox = { allow_no_landlock = true, read = ["/etc/keys"] } };
-        assert_eq!(sandbox_section(&extra_config), toml! { allow_no_landlock = true });
-        assert!(sandbox_section(&Table::new()).is_empty());
+        let extra_config = "sandbox = { allow_no_landlock = true, read = ['/etc/keys'] }".parse().unwrap();
+        let expected = SandboxSection { allow_no_landlock: Some(true), ..SandboxSection::default() };
+        assert_eq!(sandbox_section(&extra_config), expected);
+        assert_eq!(sandbox_section(&PartialConfig::default()), SandboxSection::default());
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::time::Duration;
 use nova_agent::children::IdRange;
 use nova_agent::cli::{GuestMode, ImageOptions, RunOptions, SupervisorOptions, VmOptions};
 use nova_agent::guest::AccelPolicy;
+use nova_daemon::config::file::{DurationValue, SandboxSection};
 use nova_daemon::error_chain::format_error_chain;
 use nova_launcher::Role;
 use nova_local::home::{
@@ -18,8 +19,10 @@ use nova_local::pod::{NODE_ID, SUBNET, TRUST_DOMAIN, address};
 use nova_local_api::{Error, ErrorCode, Workload};
 use nova_model::LoopbackMap;
 use nova_proto::container::HOST_ALIAS;
+use nova_supervisor_config::file::{ConfigFile, IdentitySourceKind, ProxyEntry, RouteMode, Subnets};
+use nova_supervisor_config::{FakeIpPolicy, Mode};
+use nova_syscall_config::file::{ConfigFile as SyscallConfigFile, Mode as SyscallMode};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use crate::roots;
 
@@ -143,91 +146,99 @@ pub(crate) fn write(home: &Home, allocation: &Allocation) -> Result<(), ConfigEr
     write_toml(&home.join("node/syscalls.toml"), &syscall_supervisor(home))
 }
 
-fn write_toml(path: &Path, config: &Value) -> Result<(), ConfigError> {
+fn write_toml(path: &Path, config: &impl Serialize) -> Result<(), ConfigError> {
     write_private(path, toml::to_string(config)?.as_bytes())?;
     Ok(give_to_supervisors(path)?)
 }
 
 /// Builds the shared supervisor's configuration, or the template in which the agent fills in a dedicated one's paths.
-fn supervisor(home: &Home, allocation: &Allocation, dedicated: Option<&str>) -> Value {
-    let node = |name: &str| home.join("node").join(name);
+fn supervisor(home: &Home, allocation: &Allocation, dedicated: Option<&str>) -> ConfigFile {
+    let node = home.join("node");
     let secrets = secrets_dir(home, dedicated);
     let inputs = inputs_dir(home, dedicated);
 
-    let mut config = json!({
-        "node": node_section(),
-        "endpoints": {"control": node("control/agent.sock")},
-        "policy": {"bundle": bundle_path(home, dedicated), "keys": node("policy/keys.json"), "store": node("shared/store")},
-        "identity": {"source": "files", "trust_domain": TRUST_DOMAIN, "dir": secrets.join("svids")},
-        "credentials": {"dir": secrets.join("credentials")},
-        "guests": {"root": home.join("guests")},
-        "routes": {"mode": "loopback", "subnet": SUBNET, "port": allocation.port},
-        "resolver": {"hosts_file": inputs.join("hosts"), "resolv_conf": inputs.join("resolv.conf")},
-        "interception": {
-            "chain": inputs.join(INTERCEPTION_CHAIN_FILE),
-            "key": inputs.join(INTERCEPTION_KEY_FILE),
-            "extra_roots": inputs.join(GUEST_ROOTS_FILE),
-        },
-        "audit": audit(&node("shared/audit.jsonl")),
-        "admin": {"socket": node("shared/admin.sock")},
-        "files": files(),
-        "sandbox": sandbox(),
-    });
-    config["node"]["local"] = json!(true);
-    config["node"]["run_dir"] = json!(node("shared/run"));
+    let mut config = ConfigFile { sandbox: sandbox(), ..ConfigFile::default() };
+    config.node.id = Some(NODE_ID.to_owned());
+    config.node.mode = Some(Mode::Production);
+    config.node.uid = Role::Supervisor.default_user();
+    config.node.gid = config.node.uid;
+    config.node.local = Some(true);
+    config.node.run_dir = Some(node.join("shared/run"));
+
+    config.endpoints.control = Some(node.join("control/agent.sock"));
+    config.guests.root = Some(home.join("guests"));
+    config.routes.mode = Some(RouteMode::Loopback);
+    config.routes.subnet = Some(Subnets::Single(SUBNET.into()));
+    config.routes.port = Some(allocation.port);
+
+    config.policy.bundle = Some(bundle_path(home, dedicated));
+    config.policy.keys = Some(node.join("policy/keys.json"));
+    config.policy.store = Some(node.join("shared/store"));
+
+    config.identity.source = Some(IdentitySourceKind::Files);
+    config.identity.trust_domain = Some(TRUST_DOMAIN.to_owned());
+    config.identity.dir = Some(secrets.join("svids"));
+    config.credentials.dir = Some(secrets.join("credentials"));
+
+    config.interception.chain = Some(inputs.join(INTERCEPTION_CHAIN_FILE));
+    config.interception.key = Some(inputs.join(INTERCEPTION_KEY_FILE));
+    config.interception.extra_roots = Some(inputs.join(GUEST_ROOTS_FILE));
+
+    config.audit.file = Some(node.join("shared/audit.jsonl"));
+    config.audit.retain_bytes = Some(AUDIT_RETAIN_BYTES);
+    config.audit.retain_min_hours = Some(AUDIT_RETAIN_MIN_HOURS);
+    config.admin.socket = Some(node.join("shared/admin.sock"));
+    config.files.poll_interval = Some(DurationValue(IDLE_CHECK_INTERVAL));
     config
 }
 
-fn add_network(config: &mut Value, network: &NetworkSettings, inputs: &Path) {
+fn add_network(config: &mut ConfigFile, network: &NetworkSettings, inputs: &Path) {
     const PROXY_NAME: &str = "https-proxy";
 
-    config["resolver"]["loopback_names"] = json!([HOST_ALIAS]);
-    config["resolver"]["fake_ip"] = json!(if network.trusts_proxy { "any_host" } else { "named_hosts" });
+    config.resolver.hosts_file = Some(inputs.join("hosts"));
+    config.resolver.resolv_conf = Some(inputs.join("resolv.conf"));
+    config.resolver.loopback_names = Some(vec![HOST_ALIAS.to_owned()]);
+    config.resolver.fake_ip = Some(if network.trusts_proxy { FakeIpPolicy::AnyHost } else { FakeIpPolicy::NamedHosts });
 
     let Some(proxy) = &network.proxy else { return };
-    let mut entry = json!({"name": PROXY_NAME, "url": proxy.to_string(), "allow_any_host": network.trusts_proxy});
-    if proxy.login.is_some() {
-        entry["credential"] = json!(inputs.join(PROXY_LOGIN_FILE));
-    }
+    config.proxies.push(ProxyEntry {
+        name: PROXY_NAME.to_owned(),
+        url: proxy.to_string(),
+        ca: None,
+        credential: if proxy.login.is_some() { Some(inputs.join(PROXY_LOGIN_FILE)) } else { None },
+        allow_any_host: Some(network.trusts_proxy),
+    });
 
-    let direct: Vec<_> = network.direct.iter().map(String::as_str).chain([HOST_ALIAS]).collect();
-    config["egress"] = json!({"proxy": PROXY_NAME, "direct": direct});
-    config["proxies"] = json!([entry]);
+    config.egress.proxy = Some(PROXY_NAME.to_owned());
+    config.egress.direct = Some(network.direct.iter().cloned().chain([HOST_ALIAS.to_owned()]).collect());
 }
 
-fn files() -> Value {
-    json!({"poll_interval": format!("{}s", IDLE_CHECK_INTERVAL.as_secs())})
-}
+fn syscall_supervisor(home: &Home) -> SyscallConfigFile {
+    let node = home.join("node");
 
-fn audit(file: &Path) -> Value {
-    json!({"file": file, "retain_bytes": AUDIT_RETAIN_BYTES, "retain_min_hours": AUDIT_RETAIN_MIN_HOURS})
-}
+    let mut config = SyscallConfigFile { sandbox: sandbox(), ..SyscallConfigFile::default() };
+    config.node.id = Some(NODE_ID.to_owned());
+    config.node.mode = Some(SyscallMode::Production);
+    config.node.uid = Role::Supervisor.default_user();
+    config.node.gid = config.node.uid;
 
-fn syscall_supervisor(home: &Home) -> Value {
-    let node = |name: &str| home.join("node").join(name);
-    json!({
-        "node": node_section(),
-        "endpoints": {"file": node("syscall-inputs/endpoints.yaml")},
-        "profiles": {"dir": node("syscall-inputs/profiles"), "keys": node("policy/keys.json")},
-        "recording": {"dir": node("recordings")},
-        "guests": {"root": home.join("guests")},
-        "audit": audit(&node("syscalls/audit.jsonl")),
-        "admin": {"socket": node("syscalls/admin.sock")},
-        "files": files(),
-        "sandbox": sandbox(),
-    })
-}
+    config.endpoints.file = Some(node.join("syscall-inputs/endpoints.yaml"));
+    config.guests.root = Some(home.join("guests"));
+    config.profiles.dir = Some(node.join("syscall-inputs/profiles"));
+    config.profiles.keys = Some(node.join("policy/keys.json"));
+    config.recording.dir = Some(node.join("recordings"));
 
-fn node_section() -> Value {
-    match Role::Supervisor.default_user() {
-        Some(user) => json!({"id": NODE_ID, "mode": "production", "uid": user, "gid": user}),
-        None => json!({"id": NODE_ID, "mode": "production"}),
-    }
+    config.audit.file = Some(node.join("syscalls/audit.jsonl"));
+    config.audit.retain_bytes = Some(AUDIT_RETAIN_BYTES);
+    config.audit.retain_min_hours = Some(AUDIT_RETAIN_MIN_HOURS);
+    config.admin.socket = Some(node.join("syscalls/admin.sock"));
+    config.files.poll_interval = Some(DurationValue(IDLE_CHECK_INTERVAL));
+    config
 }
 
 /// Without root, the daemons keep the user's ID, which is 0 in their user namespace. Their jails need no Landlock.
-fn sandbox() -> Value {
-    json!({"allow_root": true, "allow_no_landlock": true})
+fn sandbox() -> SandboxSection {
+    SandboxSection { allow_root: Some(true), allow_no_landlock: Some(true), read: None }
 }
 
 /// Returns the options of the embedded agent.

@@ -8,7 +8,8 @@ use std::net::Ipv4Addr;
 use std::path::Path;
 
 use nova_proto::ids::WorkloadKey;
-use toml::{Table, Value};
+use nova_supervisor_config::file::{ConfigFile, IdentitySourceKind, RouteMode, SectionName};
+use nova_supervisor_config::{DnsSource, PartialConfig, PartialConfigError};
 
 use super::{SupervisorPorts, secrets};
 use crate::control::dedicated::DedicatedInstance;
@@ -36,11 +37,7 @@ pub(super) struct InstanceParams<'a> {
 #[derive(Debug, thiserror::Error)]
 pub enum TemplateError {
     #[error(transparent)]
-    Parse(#[from] toml::de::Error),
-    #[error(transparent)]
-    Serialize(#[from] toml::ser::Error),
-    #[error("{0} must be a table: use [{0}]")]
-    NotATable(&'static str),
+    Invalid(#[from] PartialConfigError),
     #[error("managed routes require a dedicated network: set [routes] mode = \"external\"")]
     ManagedRoutes,
 }
@@ -54,74 +51,70 @@ pub(super) fn ignores_tenant(template: &str) -> bool {
 pub(super) fn render(template: &str, params: &InstanceParams<'_>) -> Result<String, TemplateError> {
     let WorkloadKey { tenant, name } = &params.instance.workload;
     let expanded = template.replace(WORKLOAD_PLACEHOLDER, name.as_str()).replace(TENANT_PLACEHOLDER, tenant.as_str());
-    let mut table = expanded.parse::<Table>()?;
-    let agent_uid = nix::unistd::geteuid().as_raw();
-    let socket = || path_value(&params.instance.socket);
-    let private_path = |name: &str| path_value(&params.private_dir.join(name));
+    let mut config: PartialConfig = expanded.parse()?;
 
-    let mut node: Vec<(&str, Value)> = vec![
-        ("dedicated", params.instance.workload.to_string().into()),
-        ("instance", name.as_str().into()),
-        ("slot", 0.into()),
-        ("run_dir", private_path("run")),
-    ];
-    if let Some((uid, gid)) = params.runs_as {
-        node.extend([("uid", uid.into()), ("gid", gid.into())]);
-    }
-    set(&mut table, "node", node)?;
-
-    table.remove("endpoints");
-    set(&mut table, "endpoints", vec![("control", socket()), ("novalet_uid", agent_uid.into())])?;
-    set(&mut table, "policy", vec![("store", private_path("store"))])?;
-
-    let source = table.get("identity").and_then(|identity| identity.get("source")?.as_str()).map(str::to_owned);
-    if source.as_deref() == Some("spire") {
-        // Use the node agent's socket. A direct SPIRE delegate could fetch every workload's keys.
-        set(&mut table, "identity", vec![("socket", socket()), ("agent_uid", agent_uid.into())])?;
-    }
-
-    if let Some(dir) = params.secrets {
-        table.remove("credentials");
-        set(&mut table, "credentials", vec![("dir", path_value(&dir.join(secrets::CREDENTIALS)))])?;
-        if source.as_deref() == Some("files") {
-            set(&mut table, "identity", vec![("dir", path_value(&dir.join(secrets::SVIDS)))])?;
-        }
-    }
-
-    let SupervisorPorts { host, guest } = params.ports;
-    let guests =
-        vec![("root", path_value(params.guest_root)), ("host_port", host.into()), ("guest_port", guest.into())];
-    set(&mut table, "guests", guests)?;
-
-    let has_managed_routes = table.get("routes").and_then(|routes| routes.get("mode")?.as_str()) == Some("managed");
-    if has_managed_routes && params.address.is_none() {
+    if config.route_mode() == Some(RouteMode::Managed) && params.address.is_none() {
         // Instances with different run directories would remove each other's routes as stale.
         return Err(TemplateError::ManagedRoutes);
     }
-    if let Some(address) = params.address {
-        // Override any bind address copied from the shared configuration.
-        set(&mut table, "resolver", vec![("bind", address.to_string().into())])?;
+
+    // The other keys of these sections would conflict with those of the instance.
+    config.remove(SectionName::Endpoints);
+    if params.secrets.is_some() {
+        config.remove(SectionName::Credentials);
     }
 
-    set(&mut table, "audit", vec![("file", private_path("audit.jsonl"))])?;
-    set(&mut table, "admin", vec![("socket", private_path("admin.sock"))])?;
-    Ok(toml::to_string(&table)?)
+    let settings = instance_settings(params, config.identity_source());
+    Ok(config.with_overrides(&settings)?.to_string())
 }
 
-/// Sets keys in a section, creating the section if necessary.
-fn set(table: &mut Table, section: &'static str, values: Vec<(&str, Value)>) -> Result<(), TemplateError> {
-    let entry = table.entry(section).or_insert_with(|| Table::new().into());
-    let keys = entry.as_table_mut().ok_or(TemplateError::NotATable(section))?;
-    keys.extend(values.into_iter().map(|(key, value)| (key.to_owned(), value)));
-    Ok(())
-}
+/// Returns the keys that the agent sets, whatever the template says.
+fn instance_settings(params: &InstanceParams<'_>, source: Option<IdentitySourceKind>) -> ConfigFile {
+    let InstanceParams { instance, private_dir, .. } = params;
+    let agent_uid = nix::unistd::geteuid().as_raw();
+    let mut config = ConfigFile::default();
 
-fn path_value(path: &Path) -> Value {
-    path.display().to_string().into()
+    config.node.dedicated = Some(instance.workload.to_string());
+    config.node.instance = Some(instance.workload.name.to_string());
+    config.node.slot = Some(0);
+    if let Some((uid, gid)) = params.runs_as {
+        config.node.uid = Some(uid);
+        config.node.gid = Some(gid);
+    }
+
+    config.node.run_dir = Some(private_dir.join("run"));
+    config.policy.store = Some(private_dir.join("store"));
+    config.audit.file = Some(private_dir.join("audit.jsonl"));
+    config.admin.socket = Some(private_dir.join("admin.sock"));
+
+    config.endpoints.control = Some(instance.socket.clone());
+    config.endpoints.novalet_uid = Some(agent_uid);
+    if source == Some(IdentitySourceKind::Spire) {
+        // Use the node agent's socket. A direct SPIRE delegate could fetch every workload's keys.
+        config.identity.socket = Some(instance.socket.clone());
+        config.identity.agent_uid = Some(agent_uid);
+    }
+
+    if let Some(dir) = params.secrets {
+        config.credentials.dir = Some(dir.join(secrets::CREDENTIALS));
+        if source == Some(IdentitySourceKind::Files) {
+            config.identity.dir = Some(dir.join(secrets::SVIDS));
+        }
+    }
+
+    config.guests.root = Some(params.guest_root.to_owned());
+    config.guests.host_port = Some(params.ports.host);
+    config.guests.guest_port = Some(params.ports.guest);
+
+    // Override any bind address copied from the shared configuration.
+    config.resolver.bind = params.address.map(|address| DnsSource::Address(address.into()));
+    config
 }
 
 #[cfg(test)]
 mod tests {
+    use toml::Table;
+
     use super::*;
 
     const TEMPLATE: &str = "
@@ -196,6 +189,7 @@ admin = {socket = \"/run/own/service-a/own/admin.sock\"}
     #[test]
     fn rejects_invalid_template() {
         assert!(render_table("[node").is_err());
-        assert!(matches!(render_table("node = 1"), Err(TemplateError::NotATable("node"))));
+        let error = render_table("node = 1").unwrap_err();
+        assert!(matches!(error, TemplateError::Invalid(PartialConfigError::NotATable(name)) if name == "node"));
     }
 }

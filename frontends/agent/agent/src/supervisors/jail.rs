@@ -14,58 +14,58 @@ use std::{fs, io};
 
 use nova_daemon::files::parent_dir;
 use nova_launcher::{Jail, Role};
-use toml::Table;
+use nova_supervisor_config::file::ConfigFile;
+use nova_syscall_config::file::ConfigFile as SyscallConfigFile;
 
 use crate::host::dirs;
 
 /// The name is short, because the paths of sockets are limited.
 const DEDICATED_ROOTS: &str = ".d";
 
-/// Keys of files that a supervisor reads or connects to. They are replaced while it runs, so it gets their directories.
-const INPUT_FILES: [&str; 7] = [
-    "endpoints.control",
-    "endpoints.file",
-    "policy.bundle",
-    "policy.keys",
-    "profiles.keys",
-    "resolver.hosts_file",
-    "resolver.resolv_conf",
-];
-const INPUT_DIRS: [&str; 3] = ["identity.dir", "credentials.dir", "profiles.dir"];
-/// Keys of paths that a supervisor creates.
-const OUTPUT_FILES: [&str; 4] = ["audit.file", "admin.socket", "policy.store", "node.run_dir"];
-const OUTPUT_DIRS: [&str; 1] = ["recording.dir"];
 /// Read to size the thread pool and the memory budget.
 const RESOURCE_PATHS: [&str; 2] = ["/sys/fs/cgroup", "/sys/devices/system/cpu"];
+
+/// The paths that a configuration names.
+struct ConfiguredPaths {
+    /// Files that the supervisor reads or connects to. They are replaced while it runs, so it gets their directories.
+    input_files: Vec<PathBuf>,
+    input_dirs: Vec<PathBuf>,
+    /// Paths that the supervisor creates.
+    output_files: Vec<PathBuf>,
+    output_dirs: Vec<PathBuf>,
+    guest_root: Option<PathBuf>,
+}
 
 /// Returns the guest root of the dedicated supervisor that listens on `host_port`.
 pub(super) fn dedicated_root(guest_root: &Path, host_port: u32) -> PathBuf {
     guest_root.join(DEDICATED_ROOTS).join(host_port.to_string())
 }
 
-/// Returns the jail of the supervisor whose configuration is at `path`.
+/// Returns the jail of the supervisor whose generated configuration is at `path`.
 pub(super) fn from_config(path: &Path, is_syscall_supervisor: bool) -> io::Result<Jail> {
-    let config: Table = fs::read_to_string(path)?.parse().map_err(io::Error::other)?;
+    let text = fs::read_to_string(path)?;
+    let paths = if is_syscall_supervisor { syscall_supervisor_paths(&text)? } else { supervisor_paths(&text)? };
+
     let mut jail = Jail::new(Role::Supervisor, None);
     jail.read(path);
 
-    for file in paths(&config, &INPUT_FILES) {
+    for file in &paths.input_files {
         jail.read(parent_dir(file));
     }
-    for dir in paths(&config, &INPUT_DIRS) {
+    for dir in &paths.input_dirs {
         jail.read(dir);
     }
-    for file in paths(&config, &OUTPUT_FILES) {
+    for file in &paths.output_files {
         jail.write(parent_dir(file));
     }
-    for dir in paths(&config, &OUTPUT_DIRS) {
+    for dir in &paths.output_dirs {
         jail.write(dir);
     }
     for path in RESOURCE_PATHS {
         jail.system(path);
     }
 
-    for root in paths(&config, &["guests.root"]) {
+    if let Some(root) = &paths.guest_root {
         if is_syscall_supervisor {
             jail.write_with_symlinks(root);
         } else {
@@ -79,10 +79,36 @@ pub(super) fn from_config(path: &Path, is_syscall_supervisor: bool) -> io::Resul
     Ok(jail)
 }
 
-/// Returns the values of those `keys` that are set.
-fn paths<'a>(config: &'a Table, keys: &'a [&str]) -> impl Iterator<Item = &'a Path> {
-    keys.iter().filter_map(|key| {
-        let (section, name) = key.split_once('.')?;
-        config.get(section)?.get(name)?.as_str().map(Path::new)
+fn supervisor_paths(text: &str) -> io::Result<ConfiguredPaths> {
+    let config: ConfigFile = toml::from_str(text).map_err(io::Error::other)?;
+    Ok(ConfiguredPaths {
+        input_files: present([
+            config.endpoints.control,
+            config.endpoints.file,
+            config.policy.bundle,
+            config.policy.keys,
+            config.resolver.hosts_file,
+            config.resolver.resolv_conf,
+        ]),
+        input_dirs: present([config.identity.dir, config.credentials.dir]),
+        output_files: present([config.audit.file, config.admin.socket, config.policy.store, config.node.run_dir]),
+        output_dirs: Vec::new(),
+        guest_root: config.guests.root,
     })
+}
+
+fn syscall_supervisor_paths(text: &str) -> io::Result<ConfiguredPaths> {
+    let config: SyscallConfigFile = toml::from_str(text).map_err(io::Error::other)?;
+    Ok(ConfiguredPaths {
+        input_files: present([config.endpoints.file, config.profiles.keys]),
+        input_dirs: present([config.profiles.dir]),
+        output_files: present([config.audit.file, config.admin.socket]),
+        output_dirs: present([config.recording.dir]),
+        guest_root: config.guests.root,
+    })
+}
+
+/// Returns the values of those keys that are set.
+fn present(values: impl IntoIterator<Item = Option<PathBuf>>) -> Vec<PathBuf> {
+    values.into_iter().flatten().collect()
 }

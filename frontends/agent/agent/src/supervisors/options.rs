@@ -7,7 +7,8 @@ use std::{fs, io};
 use clap::Args;
 use nova_model::parse_trust_domain;
 use nova_proto::link::MIN_GUEST_PORT;
-use toml::Table;
+use nova_supervisor_config::PartialConfig;
+use nova_supervisor_config::file::RouteMode;
 
 use crate::children::IdRange;
 
@@ -94,19 +95,17 @@ impl SupervisorOptions {
     }
 
     fn configured_trust_domain(&self) -> Option<String> {
-        let config = self.first_config()?;
-        let trust_domain = config.get("identity")?.get("trust_domain")?.as_str()?;
-        parse_trust_domain(trust_domain).ok()
+        let trust_domain = self.first_config()?.trust_domain()?;
+        parse_trust_domain(&trust_domain).ok()
     }
 
     /// Returns whether the supervisor configuration leaves routes to the agent, which is the supervisor's default.
     pub(crate) fn has_external_routes(&self) -> bool {
         let Some(config) = self.first_config() else { return false };
-        let mode = config.get("routes").and_then(|routes| routes.get("mode")?.as_str());
-        mode.is_none_or(|mode| mode == "external")
+        config.route_mode() == Some(RouteMode::External)
     }
 
-    fn first_config(&self) -> Option<Table> {
+    fn first_config(&self) -> Option<PartialConfig> {
         let path = self.supervisor.first().or(self.dedicated_config.as_ref())?;
         let text = fs::read_to_string(path).ok()?;
         text.parse().ok()

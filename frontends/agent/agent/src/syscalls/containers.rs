@@ -52,10 +52,7 @@ impl SyscallIntegration {
 
     /// Returns the boot token of a registered pod.
     fn boot_token(&self, pod_uid: &str) -> Option<BootToken> {
-        let rows = lock(&self.rows);
-        let text = rows.get(pod_uid)?["boot_token"].as_str()?;
-        let bytes = hex::decode(text).ok()?;
-        bytes.try_into().ok().map(BootToken)
+        Some(lock(&self.rows).get(pod_uid)?.boot_token())
     }
 
     /// Makes the syscall supervisor read its files now, without waiting for the result.

@@ -16,11 +16,10 @@ use std::sync::Mutex;
 
 use nova_daemon::files::{self, Durability, FileMode, ReplaceOptions, parent_dir};
 use nova_daemon::report::Report;
-use nova_model::{Backend, Endpoint, Workload};
+use nova_model::{Backend, Endpoint, Guest, Workload};
 use nova_profile::store::AppIdentity;
-use nova_proto::ids::{ImageDigest, WorkloadId};
-use nova_syscall_config::Config;
-use serde_json::{Value, json};
+use nova_proto::ids::{BootToken, ImageDigest, WorkloadId};
+use nova_syscall_config::{Config, EndpointEntry, EndpointsFile};
 
 pub(crate) use self::containers::check_selection;
 use self::profile_cache::ProfileCache;
@@ -75,7 +74,7 @@ pub struct SyscallIntegration {
     port: u32,
     approved: ProfileCache,
     /// Entries of the endpoints file by pod UID. They contain boot tokens.
-    rows: Mutex<BTreeMap<String, Value>>,
+    rows: Mutex<BTreeMap<String, EndpointEntry>>,
 }
 
 impl fmt::Debug for SyscallIntegration {
@@ -94,7 +93,7 @@ impl SyscallIntegration {
 
     /// Loads the supervisor's configuration, leaving the existing endpoints file in place until the next update.
     pub fn open(config: &Path, optional: bool) -> Result<Self, SyscallError> {
-        let port = Config::load(config)?.port();
+        let port = Config::load(config)?.guests.port;
         let approved = ProfileCache::default();
         Ok(Self { config: config.to_owned(), optional, port, approved, rows: Mutex::default() })
     }
@@ -191,15 +190,14 @@ impl SyscallIntegration {
     }
 
     /// Updates the entries and atomically rewrites the endpoints file.
-    fn update(&self, change: impl FnOnce(&mut BTreeMap<String, Value>)) -> Result<(), SyscallError> {
+    fn update(&self, change: impl FnOnce(&mut BTreeMap<String, EndpointEntry>)) -> Result<(), SyscallError> {
         let Config { endpoints: path, run_as, socket, .. } = self.config()?;
 
         // Hold the lock until the file is written, so that a stale state cannot overwrite a newer one.
         let mut rows = lock(&self.rows);
         change(&mut rows);
 
-        // JSON is valid YAML.
-        let text = format!("{:#}\n", json!({ "endpoints": rows.values().collect::<Vec<_>>() }));
+        let text = EndpointsFile { endpoints: rows.values().collect() }.to_json();
         let reader = run_as.or_else(|| assigned_owner(&path));
         replace_file(&path, &text, reader).map_err(|error| SyscallError::Write(path, error))?;
 
@@ -225,36 +223,10 @@ fn is_recorded(placement: &Placement) -> bool {
 }
 
 /// Builds a pod's endpoints file entry, which identifies its guest and selects its profile.
-fn endpoint_entry(placement: &Placement, generation: u64, token: &[u8; 16], backend: &Backend) -> Value {
-    let endpoint = &placement.endpoint;
-    let backend = match backend {
-        Backend::Vsock { cid } => json!({ "vsock_cid": cid }),
-        Backend::Uds { file } => json!({"uds": {"file": file.as_str()}}),
-        Backend::Hybrid { file, vmm_uid, half_close } => {
-            json!({"hybrid": {"file": file, "half_close": half_close, "vmm_uid": vmm_uid}})
-        }
-    };
-
-    let mut entry = json!({
-        "workload_id": endpoint.workload.id.as_str(),
-        "tenant": endpoint.workload.tenant.as_str(),
-        "pod_uid": placement.pod_uid(),
-        "generation": generation,
-        "workload_ip": endpoint.ip.to_string(),
-        "boot_token": hex::encode(token),
-        "backend": backend,
-    });
-
-    match &endpoint.image_digest {
-        Some(image) => entry["image_digest"] = image.as_str().into(),
-        None => entry["container_profiles"] = true.into(),
-    }
-
-    if is_recorded(placement) {
-        entry["guest"] = json!({"image": endpoint.image_digest, "record_syscalls": true});
-    }
-
-    entry
+fn endpoint_entry(placement: &Placement, generation: u64, token: &[u8; 16], backend: &Backend) -> EndpointEntry {
+    let guest = Guest { backend: backend.clone(), boot_token: BootToken(*token) };
+    let entry = EndpointEntry::new(&placement.endpoint, generation, guest);
+    if is_recorded(placement) { entry.with_recording() } else { entry }
 }
 
 /// Returns the owner of an existing file, if only root can have created it. This identifies a syscall supervisor that
@@ -280,6 +252,7 @@ mod tests {
 
     use nova_bundle::{KeyPair, SigningKey, VerifyKeys};
     use nova_profile::{ApproverKeys, Profile, Role};
+    use serde_json::json;
 
     use super::*;
     use crate::placement::load::parse;

@@ -7,12 +7,12 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
+use nova_daemon::config::file::merge;
 use serde::Deserialize;
 use serde_json::json;
 use toml::{Table, toml};
 
 use super::fs;
-use crate::tables::merge;
 
 /// The directory with the handler's shim and configuration.
 pub(crate) const HANDLER_DIR: &str = "/var/lib/nova/kata";

@@ -1,18 +1,20 @@
 //! Generates the supervisors' configuration files.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use toml::{Table, toml};
+use nova_supervisor_config::file::{ConfigFile, HostServiceEntry, IdentitySourceKind, RouteMode, SectionName};
+use nova_supervisor_config::{DnsSource, Mode, PartialConfig};
 
 use crate::context::{ClusterDns, HostService, Options};
 use crate::files;
 use crate::paths::{self, INSTANCES, SUPERVISOR_UID};
-use crate::tables::merge;
 
 /// Selects a pod's registration entry in SPIRE.
 const POD_SELECTOR: &str = "k8s:pod-uid:{pod_uid}";
 /// Sections of the extra configuration that hold keys for other workloads, or a port that instances cannot share.
-const SHARED_ONLY: [&str; 3] = ["certificates", "interception", "metrics"];
+const SHARED_ONLY: [SectionName; 3] = [SectionName::Certificates, SectionName::Interception, SectionName::Metrics];
+const DNS_PORT: u16 = 53;
 
 /// Returns the configuration file of a shared supervisor, or the template of dedicated ones.
 pub(crate) fn path(instance: Option<&str>) -> PathBuf {
@@ -24,105 +26,118 @@ pub(crate) fn write_all(options: &Options, dns: &ClusterDns) -> anyhow::Result<(
     for (slot, instance) in (0..).zip(INSTANCES) {
         files::create_dir(&Path::new(paths::RUN).join(instance), 0o700, Some(SUPERVISOR_UID))?;
         files::create_dir(&paths::instance_state(instance), 0o700, Some(SUPERVISOR_UID))?;
-        write(Some(instance), &shared(options, dns, slot, instance))?;
+        write(Some(instance), &shared(options, dns, slot, instance)?)?;
     }
 
     files::create_dir(nova_daemon::files::parent_dir(&paths::bundle(None)), 0o755, None)?;
-    write(None, &dedicated(options, dns))
+    write(None, &dedicated(options, dns)?)
 }
 
-fn write(instance: Option<&str>, table: &Table) -> anyhow::Result<()> {
-    files::write(&path(instance), table.to_string().as_bytes(), 0o644, None)?;
+fn write(instance: Option<&str>, config: &PartialConfig) -> anyhow::Result<()> {
+    files::write(&path(instance), config.to_string().as_bytes(), 0o644, None)?;
     Ok(())
 }
 
-fn shared(options: &Options, dns: &ClusterDns, slot: u32, instance: &str) -> Table {
+fn shared(options: &Options, dns: &ClusterDns, slot: u8, instance: &str) -> anyhow::Result<PartialConfig> {
+    let mut config = common(options, dns);
+    config.node.slot = Some(slot);
+    config.node.uid = Some(SUPERVISOR_UID);
+    config.node.gid = Some(SUPERVISOR_UID);
+
+    config.endpoints.control = Some(paths::CONTROL_SOCKET.into());
+    config.policy.bundle = Some(paths::bundle(None));
+    config.credentials.dir = Some(secret("credentials"));
+    match options.spire_socket {
+        Some(_) => config.identity.socket = Some(secret("identity.sock")),
+        None => config.identity.dir = Some(secret("svids")),
+    }
+
     let state = paths::instance_state(instance);
-    let identity = match &options.spire_socket {
-        Some(_) => toml! { source = "spire" socket = (secret("identity.sock")) selectors = (POD_SELECTOR) },
-        None => toml! { source = "files" dir = (secret("svids")) },
-    };
+    config.policy.store = Some(state.join("store"));
+    config.audit.file = Some(state.join("audit.jsonl"));
+    config.admin.socket = Some(paths::admin_socket(instance));
 
-    let mut table = toml! {
-        node = { slot = (slot), uid = (SUPERVISOR_UID), gid = (SUPERVISOR_UID) }
-        endpoints = { control = (paths::CONTROL_SOCKET) }
-        policy = { bundle = (text(&paths::bundle(None))), store = (text(&state.join("store"))) }
-        identity = (identity)
-        credentials = { dir = (secret("credentials")) }
-        audit = { file = (text(&state.join("audit.jsonl"))) }
-        admin = { socket = (text(&paths::admin_socket(instance))) }
-    };
-
-    merge(&mut table, common(options, dns));
-    merge(&mut table, options.extra_config.clone());
-    table
+    Ok(options.extra_config.clone().with_defaults(&config)?)
 }
 
 /// Builds the template that `nova_agent` completes for each workload, with the paths of its SVIDs and credentials.
-fn dedicated(options: &Options, dns: &ClusterDns) -> Table {
-    let bundle = text(&paths::bundle(Some(&paths::dedicated_name("{tenant}", "{workload}"))));
-    let identity = match options.spire_socket {
-        Some(_) => toml! { source = "spire" selectors = (POD_SELECTOR) },
-        None => toml! { source = "files" },
-    };
-
-    let mut table = toml! {
-        policy = { bundle = (bundle) }
-        identity = (identity)
-    };
+fn dedicated(options: &Options, dns: &ClusterDns) -> anyhow::Result<PartialConfig> {
+    let mut config = common(options, dns);
+    config.policy.bundle = Some(paths::bundle(Some(&paths::dedicated_name("{tenant}", "{workload}"))));
 
     let mut extra = options.extra_config.clone();
-    extra.retain(|section, _| !SHARED_ONLY.contains(&section));
-    merge(&mut table, common(options, dns));
-    merge(&mut table, extra);
-    table
-}
-
-fn common(options: &Options, dns: &ClusterDns) -> Table {
-    let servers: Vec<String> = dns.servers.iter().map(ToString::to_string).collect();
-    let host_services: Vec<Table> = options.host_services.iter().map(host_service).collect();
-    toml! {
-        host_services = (host_services)
-        node = { id = (options.node.as_str()), mode = "production" }
-        policy = { keys = (secret("keys.json")) }
-        identity = { trust_domain = (options.trust_domain.as_str()) }
-        guests = { root = (paths::GUESTS), vsock = (options.kata) }
-        audit = { retain_bytes = (crate::logs::AUDIT_RETAIN_BYTES) }
-        // nova-cni adds the routes.
-        routes = { mode = "none" }
-        // The supervisors' network namespace has no address of its own.
-        resolver = { servers = (servers), bind = "workload" }
+    for section in SHARED_ONLY {
+        extra.remove(section);
     }
+
+    Ok(extra.with_defaults(&config)?)
 }
 
-fn host_service(HostService { name, address }: &HostService) -> Table {
-    toml! { name = (name.as_str()) address = (address.to_string()) }
+fn common(options: &Options, dns: &ClusterDns) -> ConfigFile {
+    let mut config = ConfigFile::default();
+    config.node.id = Some(options.node.clone());
+    config.node.mode = Some(Mode::Production);
+    config.policy.keys = Some(secret("keys.json"));
+    config.guests.root = Some(paths::GUESTS.into());
+    config.guests.vsock = Some(options.kata);
+    config.audit.retain_bytes = Some(crate::logs::AUDIT_RETAIN_BYTES.into());
+    config.host_services.extend(options.host_services.iter().map(host_service));
+
+    config.identity.trust_domain = Some(options.trust_domain.clone());
+    if options.spire_socket.is_some() {
+        config.identity.source = Some(IdentitySourceKind::Spire);
+        config.identity.selectors = Some(vec![POD_SELECTOR.to_owned()]);
+    } else {
+        config.identity.source = Some(IdentitySourceKind::Files);
+    }
+
+    // nova-cni adds the routes.
+    config.routes.mode = Some(RouteMode::None);
+
+    config.resolver.servers = Some(dns.servers.iter().map(|ip| SocketAddr::new(*ip, DNS_PORT)).collect());
+    // The supervisors' network namespace has no address of its own.
+    config.resolver.bind = Some(DnsSource::Workload);
+    config
 }
 
-fn secret(name: &str) -> String {
-    text(&Path::new(paths::SECRETS).join(name))
+fn host_service(service: &HostService) -> HostServiceEntry {
+    HostServiceEntry { name: service.name.clone(), address: service.address }
 }
 
-fn text(path: &Path) -> String {
-    path.display().to_string()
+fn secret(name: &str) -> PathBuf {
+    Path::new(paths::SECRETS).join(name)
 }
 
 #[cfg(test)]
 mod tests {
     use clap::{Args, FromArgMatches};
+    use nova_supervisor_config::Config;
+    use toml::Table;
 
     use super::*;
 
+    fn options(flag: &str) -> Options {
+        let args = ["run", "--node=node-1", "--namespace=nova", "--trust-domain=prod.example", flag];
+        let matches = Options::augment_args(clap::Command::new("run")).get_matches_from(args);
+        Options::from_arg_matches(&matches).unwrap()
+    }
+
+    #[test]
+    fn generates_valid_config() {
+        let dns = ClusterDns { servers: vec![[10, 96, 0, 10].into()], domain: "cluster.local".to_owned() };
+        for flag in ["--spire-socket=/run/spire.sock", "--host-service=dns=169.254.20.10:53"] {
+            let config = shared(&options(flag), &dns, 1, "b").unwrap();
+            Config::parse(&config.to_string(), &path(Some("b"))).unwrap();
+        }
+    }
+
     #[test]
     fn extra_config_reaches_dedicated_supervisors_without_keys() {
-        let extra = "--extra-config=[node]\nworkers = 3\n[interception]\nkey = '/etc/ca.key'";
-        let args = ["run", "--node=node-1", "--namespace=nova", "--trust-domain=prod.example", extra];
-        let matches = Options::augment_args(clap::Command::new("run")).get_matches_from(args);
-        let options = Options::from_arg_matches(&matches).unwrap();
+        let options = options("--extra-config=[node]\nworkers = 3\n[interception]\nkey = '/etc/ca.key'");
 
         let dns = ClusterDns { servers: Vec::new(), domain: "cluster.local".to_owned() };
-        let shared = shared(&options, &dns, 1, "b");
-        let dedicated = dedicated(&options, &dns);
+        let shared: Table = shared(&options, &dns, 1, "b").unwrap().to_string().parse().unwrap();
+        let dedicated: Table = dedicated(&options, &dns).unwrap().to_string().parse().unwrap();
         for table in [&shared, &dedicated] {
             assert_eq!((&table["node"]["workers"], &table["node"]["id"]), (&3.into(), &"node-1".into()));
         }

@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use nova_agent::SYSCALL_SUPERVISOR;
+use nova_supervisor_config::PartialConfig;
 
 /// The name of the local node's shared supervisor, until the agent has identified it.
 pub(super) const LOCAL_SUPERVISOR: &str = "supervisor";
@@ -172,8 +173,7 @@ impl Daemon {
 /// Reads the path of the admin socket from a configuration file.
 fn configured_socket(config: &Path) -> Option<PathBuf> {
     let text = fs::read_to_string(config).ok()?;
-    let table: toml::Table = text.parse().ok()?;
-    let socket = table.get("admin")?.get("socket")?.as_str()?;
+    let socket = text.parse::<PartialConfig>().ok()?.admin_socket()?;
     Some(config.parent()?.join(socket))
 }
 
