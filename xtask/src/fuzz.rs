@@ -41,8 +41,10 @@ struct Manifest {
 }
 
 #[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
 struct Bin {
     name: String,
+    required_features: Vec<String>,
 }
 
 /// The result of fuzzing one target.
@@ -78,9 +80,12 @@ pub(crate) fn run_targets(targets: &[String], seconds: u64) -> anyhow::Result<Ve
 
 /// Returns the names of all targets.
 pub(crate) fn targets() -> anyhow::Result<Vec<String>> {
-    let manifest = std::fs::read_to_string(paths::root().join("tests/fuzz/Cargo.toml"))?;
-    let manifest: Manifest = toml::from_str(&manifest).context("tests/fuzz/Cargo.toml")?;
-    Ok(manifest.bin.into_iter().map(|bin| bin.name).collect())
+    Ok(read_manifest()?.bin.into_iter().map(|bin| bin.name).collect())
+}
+
+fn read_manifest() -> anyhow::Result<Manifest> {
+    let text = std::fs::read_to_string(paths::root().join("tests/fuzz/Cargo.toml"))?;
+    toml::from_str(&text).context("tests/fuzz/Cargo.toml")
 }
 
 fn select_targets(requested: &[String]) -> anyhow::Result<Vec<String>> {
@@ -96,10 +101,10 @@ fn build(targets: &[String]) -> anyhow::Result<PathBuf> {
     let host = host_triple()?;
     let dir = paths::target_dir()?.join("fuzz");
     let mut build = paths::cargo();
-    build.args(["build", "--package", "nova-fuzz", "--features", "libfuzzer", "--target", &host]);
+    build.args(["build", "--package", "nova-fuzz", "--no-default-features", "--features=libfuzzer", "--target", &host]);
 
-    for target in targets {
-        build.args(["--bin", target]);
+    for bin in read_manifest()?.bin.iter().filter(|bin| targets.contains(&bin.name)) {
+        build.args(["--bin", &bin.name, "--features", &bin.required_features.join(",")]);
     }
 
     build.env("CARGO_TARGET_DIR", &dir).env("RUSTFLAGS", COVERAGE_RUSTFLAGS).env("CARGO_PROFILE_DEV_OPT_LEVEL", "1");

@@ -4,6 +4,7 @@
 pub mod capture;
 pub mod dockerfile;
 pub mod h2_frames;
+#[cfg(feature = "supervisor")]
 pub mod hello_tracker;
 pub mod hpack;
 pub mod layers;
@@ -78,6 +79,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(feature = "supervisor")]
     fn hello_tracker_seeds() {
         run_seeds("hello_tracker", crate::hello_tracker::check);
     }
