@@ -3,6 +3,9 @@
 //! Suggested reading order: [`app`] (startup), [`proxy`] (connection handling), [`authz`]
 //! (the single decision point), [`dial`] (upstream connections) and [`audit`] (the audit
 //! log).
+//!
+//! Configuration, HTTP framing and identity are crates of their own: [`nova_supervisor_config`], [`nova_framing`] and
+//! [`nova_identity`]. Modules are public only for the binary, the component tests and the fuzz targets.
 
 pub mod admin;
 pub mod app;

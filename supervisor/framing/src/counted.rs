@@ -35,6 +35,7 @@ pub struct FloodSignal(Rc<Cell<Option<FloodReason>>>);
 
 impl FloodSignal {
     /// Returns the exhausted budget, if any.
+    #[inline]
     pub fn get(&self) -> Option<FloodReason> {
         self.0.get()
     }
@@ -47,16 +48,19 @@ pub struct RejectedStreams {
 
 impl RejectedStreams {
     /// Records that `stream` was delivered as a request.
+    #[inline]
     pub fn mark_delivered(&self, stream: u32) {
         self.frames.borrow_mut().mark_delivered(stream);
     }
 
     /// Returns the next rejection that has already been sent to the client.
+    #[inline]
     pub fn try_next(&self) -> Option<StreamRejection> {
         self.frames.borrow_mut().pop_rejection()
     }
 
     /// Returns a stream that was neither delivered nor rejected. Call this after the connection has closed.
+    #[inline]
     pub fn next_dropped(&self) -> Option<u32> {
         self.frames.borrow_mut().pop_dropped()
     }
@@ -69,32 +73,38 @@ pub struct OpenedStreams(Rc<RefCell<FrameTracker>>);
 impl OpenedStreams {
     /// Returns the ID of the last stream whose HEADERS were sent, or 0. If it is unchanged, no new request has been
     /// sent.
+    #[inline]
     pub fn last_id(&self) -> u32 {
         self.0.borrow().highest_stream_id()
     }
 
     /// Returns the number of RST_STREAM frames sent to the server.
+    #[inline]
     pub fn resets_sent(&self) -> u32 {
         self.0.borrow().resets_sent()
     }
 
     /// Returns the server's activity since the previous call.
+    #[inline]
     pub fn take_activity(&self) -> PeerActivity {
         self.0.borrow_mut().take_activity()
     }
 
     /// Returns whether the server has ended `stream`.
+    #[inline]
     pub fn has_ended(&self, stream: u32) -> bool {
         self.0.borrow().has_ended(stream)
     }
 
     /// Discards the end-of-stream state of `stream`.
+    #[inline]
     pub fn forget(&self, stream: u32) {
         self.0.borrow_mut().forget(stream);
     }
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
+    /// Wraps a new HTTP/2 connection to `peer`.
     pub fn new(inner: S, peer: PeerRole) -> Self {
         let frames = Rc::new(RefCell::new(FrameTracker::new(peer, Instant::now())));
         Self {
@@ -114,6 +124,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
         Self { socket_names: Some(Box::default()), ..self }
     }
 
+    /// Replaces [`ResetBudget::DEFAULT`].
     #[must_use]
     pub fn with_reset_budget(self, budget: ResetBudget) -> Self {
         self.frames.borrow_mut().set_reset_budget(budget);
@@ -126,14 +137,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
         Self { guard: Some(Box::new(guard)), ..self }
     }
 
+    /// Returns a handle to the streams that never reached the service.
     pub fn rejected_streams(&self) -> RejectedStreams {
         RejectedStreams { frames: Rc::clone(&self.frames) }
     }
 
+    /// Returns a handle to the state of the streams.
     pub fn opened_streams(&self) -> OpenedStreams {
         OpenedStreams(Rc::clone(&self.frames))
     }
 
+    /// Returns a handle that tells whether a flood has ended the connection.
     pub fn flood_signal(&self) -> FloodSignal {
         self.flood_signal.clone()
     }

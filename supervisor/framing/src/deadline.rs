@@ -16,6 +16,7 @@ pub struct LazyTimer {
 
 impl LazyTimer {
     /// Starts the timer unless it is already running.
+    #[inline]
     pub fn start(&mut self, duration: Duration) {
         if std::mem::replace(&mut self.running, true) {
             return;
@@ -26,11 +27,14 @@ impl LazyTimer {
         }
     }
 
+    /// Stops the timer, and keeps its allocation for the next start.
+    #[inline]
     pub fn stop(&mut self) {
         self.running = false;
     }
 
     /// Polls for expiry. Always pending while the timer is stopped.
+    #[inline]
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match &mut self.sleep {
             Some(sleep) if self.running => sleep.as_mut().poll(cx),
@@ -39,6 +43,7 @@ impl LazyTimer {
     }
 
     /// Returns `Ready` if the timer is stopped or has expired, and stops it in the latter case.
+    #[inline]
     pub fn poll_finished(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if self.running {
             ready!(self.poll(cx));

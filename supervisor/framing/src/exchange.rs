@@ -31,6 +31,7 @@ pub struct ExchangeTracker {
 }
 
 impl ExchangeTracker {
+    /// Creates a tracker with the same limits for requests and responses.
     pub fn new(limits: MessageLimits) -> Self {
         Self::with_limits(limits, limits)
     }
@@ -144,16 +145,19 @@ impl ExchangeTracker {
     }
 
     /// Returns the number of requests without a complete response.
+    #[inline]
     pub(crate) fn outstanding(&self) -> usize {
         self.pending.len() + usize::from(self.current_response.is_some())
     }
 
     /// Returns whether the only outstanding request still has body data to come.
+    #[inline]
     pub(crate) fn awaits_request_body(&self) -> bool {
         self.outstanding() == 1 && self.requests.is_in_body()
     }
 
     /// Returns whether more requests can be read.
+    #[inline]
     pub(crate) fn read_state(&self) -> ReadState {
         if self.requests.is_closed() || self.requests.rejection().is_some() {
             ReadState::Closed
@@ -167,6 +171,7 @@ impl ExchangeTracker {
     }
 
     /// Returns whether the connection has switched protocols and is no longer checked.
+    #[inline]
     pub(crate) fn is_raw(&self) -> bool {
         self.requests.is_raw() || self.responses.is_raw()
     }
@@ -175,6 +180,7 @@ impl ExchangeTracker {
     ///
     /// This requires that every response was complete, that none was close-delimited, and that no message had a body
     /// that its recipient may have ignored.
+    #[inline]
     pub fn is_reusable(&self) -> bool {
         !self.is_raw()
             && !self.saw_close_delimited
@@ -200,10 +206,12 @@ impl ExchangeTracker {
         self.replacement.take_if(|replacement| replacement.text.len() == replacement.length)
     }
 
+    #[inline]
     pub(crate) fn request_validator(&self) -> &Validator {
         &self.requests
     }
 
+    #[inline]
     pub(crate) fn response_validator(&self) -> &Validator {
         &self.responses
     }

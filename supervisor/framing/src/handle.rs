@@ -24,6 +24,7 @@ pub struct ValidatorHandle(Arc<HandleState>);
 
 impl ValidatorHandle {
     /// Returns why the peer's input was rejected, if it was.
+    #[inline]
     pub fn rejection(&self) -> Option<RejectReason> {
         RejectReason::from_repr(self.0.rejection.load(Relaxed))
     }
@@ -39,12 +40,14 @@ impl ValidatorHandle {
     }
 
     /// Returns why our own output was rejected, if it was.
+    #[inline]
     pub fn outbound_rejection(&self) -> Option<RejectReason> {
         RejectReason::from_repr(self.0.outbound_rejection.load(Relaxed))
     }
 
     /// Returns whether the connection can carry another request: nothing was rejected, no response was close-delimited,
     /// and the protocol has not been switched.
+    #[inline]
     pub fn is_reusable(&self) -> bool {
         !self.0.unusable.load(Relaxed)
     }
@@ -52,25 +55,30 @@ impl ValidatorHandle {
     /// Returns whether the only outstanding request is still being received.
     ///
     /// A response that starts now must be the connection's last, because later bytes may belong to that request.
+    #[inline]
     pub fn awaits_request_body(&self) -> bool {
         self.0.awaits_request_body.load(Relaxed)
     }
 
     /// Returns whether every exchange is complete and flushed, and the reader is waiting for the next message.
+    #[inline]
     pub fn is_idle(&self) -> bool {
         self.0.is_idle.load(Relaxed)
     }
 
+    #[inline]
     pub(crate) fn set_idle(&self, is_idle: bool) {
         self.0.is_idle.store(is_idle, Relaxed);
     }
 
     /// Returns the number of writes to the peer. If it is unchanged, nothing new has been sent.
+    #[inline]
     pub fn write_count(&self) -> u32 {
         self.0.write_count.load(Relaxed)
     }
 
     /// Called only by the connection's single writer, so no atomic increment is needed.
+    #[inline]
     pub(crate) fn count_write(&self) {
         self.0.write_count.store(self.write_count().wrapping_add(1), Relaxed);
     }
@@ -98,6 +106,7 @@ impl ValidatorHandle {
         self.0.unusable.store(true, Relaxed);
     }
 
+    #[inline]
     pub(crate) fn set_awaits_request_body(&self, awaits_request_body: bool) {
         self.0.awaits_request_body.store(awaits_request_body, Relaxed);
     }

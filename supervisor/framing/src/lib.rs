@@ -22,6 +22,9 @@
 //!
 //! [`ExchangeTracker`] pairs the requests and responses of one connection, so that responses to HEAD, CONNECT and
 //! upgrades are framed correctly. [`io::ValidatedIo`] wraps both around a stream.
+//!
+//! For HTTP/2, [`CountedIo`] follows the frames of a connection to detect floods, and [`check_request`] validates the
+//! decoded fields.
 
 mod chunk;
 mod closing;
@@ -125,6 +128,7 @@ pub enum RequestKind {
 
 impl RequestKind {
     /// Classifies a request by its method alone, which cannot detect upgrades.
+    #[inline]
     pub(crate) fn from_method(method: &http::Method) -> Self {
         match *method {
             http::Method::HEAD => Self::Head,

@@ -98,6 +98,7 @@ impl Validator {
     }
 
     /// Returns whether an announced response is still incomplete.
+    #[inline]
     pub(crate) fn expects_response(&self) -> bool {
         self.request_kind.is_some()
     }
@@ -210,36 +211,43 @@ impl Validator {
     }
 
     /// Returns whether the next unreleased byte starts a new message.
+    #[inline]
     pub(crate) fn between_messages(&self) -> bool {
         matches!(self.state, State::Head | State::Held | State::Closed)
     }
 
+    #[inline]
     pub(crate) fn is_in_body(&self) -> bool {
         use State::{ChunkData, ChunkEnd, ChunkSize, Length, Trailers};
         matches!(self.state, Length(_) | ChunkSize | ChunkData(_) | ChunkEnd | Trailers)
     }
 
     /// Returns whether a head has been partially received, which is when the head timeout runs.
+    #[inline]
     pub(crate) fn has_partial_head(&self, buffered: usize) -> bool {
         self.state == State::Head && buffered > 0 && (self.head.has_start_line() || buffered > self.line_start)
     }
 
     /// Returns whether input is paused until the response to a CONNECT or upgrade request.
+    #[inline]
     pub fn is_held(&self) -> bool {
         self.state == State::Held
     }
 
     /// Returns whether the connection has switched protocols and is no longer scanned.
+    #[inline]
     pub(crate) fn is_raw(&self) -> bool {
         self.state == State::Raw
     }
 
     /// Returns whether the validator was closed without an error and will release nothing more.
+    #[inline]
     pub fn is_closed(&self) -> bool {
         self.state == State::Closed
     }
 
     /// Returns whether the current response is delimited by closing the connection.
+    #[inline]
     pub fn is_close_delimited(&self) -> bool {
         self.state == State::UntilClose
     }
@@ -258,6 +266,8 @@ impl Validator {
         self.has_ambiguous_body
     }
 
+    /// Returns why the input was rejected, if it was.
+    #[inline]
     pub fn rejection(&self) -> Option<RejectReason> {
         if let State::Rejected { reason, .. } = self.state { Some(reason) } else { None }
     }

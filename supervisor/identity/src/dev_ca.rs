@@ -4,6 +4,7 @@ use std::io::Read;
 use std::os::fd::OwnedFd;
 use std::time::{Duration, SystemTime};
 
+use nova_model::DEV_TRUST_DOMAIN;
 use nova_proto::ids::SpiffeId;
 use rcgen::{BasicConstraints, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyUsagePurpose, SanType};
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -13,8 +14,6 @@ use crate::peer::{CertUsage, verify_against};
 use crate::signing::{EcKey, base_params, leaf_params, load_issuer, random_hex, sign_error};
 use crate::{IdentityError, RootSet, pem};
 
-/// The trust domain of all certificates issued by the dev CA.
-pub const DEV_TRUST_DOMAIN: &str = "dev.invalid";
 /// Clock skew allowance, so that peers with a slow clock accept a newly issued certificate.
 const BACKDATE: Duration = Duration::from_secs(60);
 /// Longer than any lab runs. The CA is lost when its process exits anyway.

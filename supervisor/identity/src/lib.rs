@@ -34,7 +34,7 @@ mod trust;
 pub use self::certificate::ServerCertificate;
 pub use self::certificate::read_client_certificate;
 pub use self::crl::{CrlSet, files as crl_files};
-pub use self::dev_ca::{DEV_TRUST_DOMAIN, DevCa, IssuedCertificate};
+pub use self::dev_ca::{DevCa, IssuedCertificate};
 pub use self::disk::{read_secret, versions_with_tenants};
 pub use self::error::{IdentifyError, IdentityError, OwnTokenError};
 pub use self::leaf::{CertificateNames, LeafError, common_name, not_after};

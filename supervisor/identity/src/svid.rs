@@ -64,6 +64,8 @@ impl Svid {
         })
     }
 
+    /// Returns whether the SVID has expired at `now`.
+    #[inline]
     pub fn is_expired(&self, now: SystemTime) -> bool {
         now >= self.not_after
     }

@@ -34,6 +34,7 @@ impl TrustDomain {
         }
     }
 
+    /// Returns the name, without `spiffe://`.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -126,6 +127,7 @@ impl RootSet {
         &self.fingerprint
     }
 
+    /// Encodes all certificates as one PEM bundle.
     pub fn to_pem(&self) -> String {
         self.certificates.iter().map(|der| pem::encode("CERTIFICATE", der).to_string()).collect()
     }
@@ -206,18 +208,22 @@ impl TrustBundles {
         Self { named_peer_cas, ..self.clone() }
     }
 
+    /// Returns a copy that checks revocation against `crls`.
     pub fn with_crls(&self, crls: Arc<CrlSet>) -> Self {
         Self { crls, ..self.clone() }
     }
 
+    /// Returns the node's own trust domain.
     pub fn trust_domain(&self) -> &TrustDomain {
         &self.trust_domain
     }
 
+    /// Returns the roots of the node's own trust domain.
     pub fn local_roots(&self) -> &RootSet {
         &self.local_roots
     }
 
+    /// Returns the bundle of a foreign trust domain, if the node federates with it.
     pub fn federated(&self, trust_domain: &str) -> Option<&FederatedBundle> {
         self.federated.get(trust_domain)
     }
@@ -227,6 +233,7 @@ impl TrustBundles {
         self.named_peer_cas.contains(ca)
     }
 
+    /// Returns the revocation lists in effect.
     pub fn crls(&self) -> &CrlSet {
         &self.crls
     }

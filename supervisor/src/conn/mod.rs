@@ -7,7 +7,7 @@
 //! Each stage is a type that only the preceding step can construct. The audit record travels with the connection, so
 //! dropping any stage closes the connection and writes its record.
 
-pub mod body;
+pub(crate) mod body;
 mod close_watcher;
 mod interim;
 mod limits;

@@ -40,7 +40,7 @@ struct ProblemDetails<'a> {
 
 /// The format of an error response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ErrorFormat {
+pub(crate) enum ErrorFormat {
     /// An HTTP error status with RFC 9457 problem details.
     Problem,
     /// HTTP 200 with a gRPC status and no body. gRPC clients treat any other HTTP status as a broken server.

@@ -23,11 +23,11 @@ pub(crate) mod driver;
 pub mod file;
 pub(crate) mod plane;
 mod presence;
-pub mod service;
+mod service;
 pub(crate) mod state_machine;
 pub(crate) mod status_queue;
 pub(crate) mod stream;
-pub mod table;
+mod table;
 pub(crate) mod update;
 
 pub use self::plane::{DataPlane, PolicyView, RouteManager, Services, Timing};

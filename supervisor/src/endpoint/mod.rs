@@ -8,9 +8,9 @@ pub mod port;
 mod probe_queue;
 pub(crate) mod quota;
 pub(crate) mod rejections;
-pub mod replicas;
+pub(crate) mod replicas;
 mod report;
-pub mod services;
+pub(crate) mod services;
 mod shards;
 pub mod table;
 

@@ -5,7 +5,7 @@ pub(crate) mod apps;
 mod backlog;
 pub(crate) mod direct;
 pub(crate) mod dns;
-pub mod dns_health;
+pub(crate) mod dns_health;
 mod dns_sockets;
 pub mod guest;
 pub(crate) mod hosts;

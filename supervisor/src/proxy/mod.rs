@@ -7,4 +7,4 @@ pub mod accept;
 pub(crate) mod copy;
 pub(crate) mod egress;
 pub(crate) mod ingress;
-pub mod serve;
+pub(crate) mod serve;

@@ -14,6 +14,7 @@ pub struct ResetBudget {
 }
 
 impl ResetBudget {
+    /// For peers that have not been authenticated.
     pub const DEFAULT: Self = Self { burst: 200, per_second: 50, undelivered: 20 };
     /// For guests and clients with a certificate. A gRPC client sends all its calls on one connection, and resets each
     /// that misses its deadline. The rate is no more than it could cause with ordinary requests.

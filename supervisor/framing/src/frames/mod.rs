@@ -125,6 +125,7 @@ pub struct FrameTracker {
 }
 
 impl FrameTracker {
+    /// Creates a tracker for a connection on which nothing has been sent yet.
     pub fn new(peer: PeerRole, now: Instant) -> Self {
         let preface =
             |from| FrameScanner { remaining: if from == peer { PREFACE_LEN } else { 0 }, ..FrameScanner::default() };

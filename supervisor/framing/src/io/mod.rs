@@ -147,6 +147,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ValidatedIo<S> {
         self.inserts.clone()
     }
 
+    /// Returns the wrapped stream.
     pub fn get_ref(&self) -> &S {
         &self.inner
     }

@@ -230,6 +230,7 @@ impl PodCa {
         self.created_at
     }
 
+    /// Returns the expiry time.
     pub fn not_after(&self) -> SystemTime {
         self.not_after
     }

@@ -9,13 +9,13 @@ use std::time::{Duration, SystemTime};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use nova_daemon::error_chain;
-use nova_model::spiffe_id;
+use nova_model::{DEV_TRUST_DOMAIN, spiffe_id};
 use tokio::sync::watch;
 
 use crate::subscription::Subscribers;
 use crate::{
-    DEV_TRUST_DOMAIN, DevCa, IdentityError, IdentityRequest, IdentitySource, RootSet, Subscription, Svid, SvidState,
-    TrustBundles, TrustDomain,
+    DevCa, IdentityError, IdentityRequest, IdentitySource, RootSet, Subscription, Svid, SvidState, TrustBundles,
+    TrustDomain,
 };
 
 /// Matches SPIRE's default.

@@ -14,14 +14,15 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use nova_daemon::error_chain;
 use nova_daemon::file_watch::{FileWatcher, Fingerprint, POLL_INTERVAL, ReloadReason};
+use nova_model::DEV_TRUST_DOMAIN;
 use nova_proto::admin::{Problem, ProblemCode};
 use tokio::sync::{Notify, watch};
 
 use crate::disk::{FileAccess, display_path, read, versions_with_tenants};
 use crate::subscription::{Subscribers, publish_bundles};
 use crate::{
-    DEV_TRUST_DOMAIN, IdentityError, IdentityRequest, IdentitySource, RootSet, Subscription, Svid, SvidState,
-    TokenKeys, TrustBundles, TrustDomain, pem,
+    IdentityError, IdentityRequest, IdentitySource, RootSet, Subscription, Svid, SvidState, TokenKeys, TrustBundles,
+    TrustDomain, pem,
 };
 
 /// An identity source backed by certificates on disk.

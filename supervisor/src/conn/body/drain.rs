@@ -22,7 +22,7 @@ const MAX_DRAIN_INTERVALS: u32 = 30;
 const MAX_DRAIN_BYTES: usize = 8 * 1024 * 1024;
 
 /// The receiving half of an HTTP/2 stream, shared between the request body and the future that drains it.
-pub struct StreamDrain {
+pub(crate) struct StreamDrain {
     stream: RefCell<RecvStream>,
     released: Notify,
     discarded_bytes: Cell<usize>,

@@ -59,7 +59,7 @@ impl BodyError {
 }
 
 /// Returns whether a connection failed because it exceeded its memory limit.
-pub fn is_out_of_memory(error: &(dyn Error + 'static)) -> bool {
+pub(crate) fn is_out_of_memory(error: &(dyn Error + 'static)) -> bool {
     causes(error).any(|error| {
         let h2_io_error = error.downcast_ref::<h2::Error>().and_then(h2::Error::get_io);
         let error = h2_io_error.or_else(|| error.downcast_ref::<io::Error>());

@@ -29,7 +29,7 @@ const ABANDONED: u8 = 4;
 /// A signal that releases a held request body. It is `Send` because hyper requires that of the response callback that
 /// shares it.
 #[derive(Clone, Default)]
-pub struct ContinueSignal(Arc<Shared>);
+pub(crate) struct ContinueSignal(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
@@ -39,7 +39,7 @@ struct Shared {
 
 impl ContinueSignal {
     /// Releases the body after a 100 response.
-    pub fn release(&self) {
+    pub(crate) fn release(&self) {
         self.transition(WAITING, RELEASED);
     }
 

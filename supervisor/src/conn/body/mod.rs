@@ -8,14 +8,13 @@ mod request;
 mod response;
 mod upstream;
 
-pub use self::drain::StreamDrain;
-pub use self::error::{BodyError, is_out_of_memory};
-pub use self::expect::ContinueSignal;
+pub(crate) use self::drain::StreamDrain;
+pub(crate) use self::error::{BodyError, is_out_of_memory};
 pub(crate) use self::replay::BodyRecorder;
-pub use self::request::{BufferBodyError, InboundBody, RequestBody, RequestBodyMeter};
-pub use self::response::{ForwardedBody, InFlight, ResponseBody, ReturnToPool, is_bodiless};
-pub use self::upstream::{H2ResponseBody, UploadTask, UpstreamBody};
-pub use super::limits::BodyRules;
+pub(crate) use self::request::{BufferBodyError, InboundBody, RequestBody, RequestBodyMeter};
+pub(crate) use self::response::{ForwardedBody, InFlight, ResponseBody, ReturnToPool, is_bodiless};
+pub(crate) use self::upstream::{H2ResponseBody, UploadTask, UpstreamBody};
+pub(crate) use super::limits::BodyRules;
 
 /// Returns the `content-length` of an HTTP/2 header section, if present.
 fn content_length(headers: &http::HeaderMap) -> Option<u64> {

@@ -37,7 +37,7 @@ use crate::endpoint::EndpointSpec;
 
 /// An effect for the control service to execute.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Action {
+pub(crate) enum Action {
     Start(EndpointSpec),
     Update(EndpointSpec),
     /// Terminates the endpoint after its connections finish.
@@ -66,7 +66,7 @@ enum EntryState {
 
 /// The set of endpoints assigned by the source.
 #[derive(Default)]
-pub struct AssignmentTable {
+pub(crate) struct AssignmentTable {
     epoch: u64,
     entries: Entries,
     parked: ParkedSpecs,
@@ -74,7 +74,7 @@ pub struct AssignmentTable {
 }
 
 impl AssignmentTable {
-    pub fn apply(&mut self, update: Update) -> Vec<Action> {
+    pub(crate) fn apply(&mut self, update: Update) -> Vec<Action> {
         let mut actions = Vec::new();
         match update {
             Update::Snapshot { epoch, rows } => self.apply_snapshot(epoch, rows, &mut actions),
@@ -113,7 +113,7 @@ impl AssignmentTable {
     }
 
     /// Suspends a live endpoint whose guest is lost, or resumes it once the guest reconnects with the same boot token.
-    pub fn set_presence(&mut self, key: &EndpointKey, is_present: bool) -> Vec<Action> {
+    pub(crate) fn set_presence(&mut self, key: &EndpointKey, is_present: bool) -> Vec<Action> {
         match self.entries.get_mut(&key.pod) {
             Some(entry) if entry.key() == *key && entry.state == EntryState::Live && entry.suspended == is_present => {
                 entry.suspended = !is_present;

@@ -18,8 +18,8 @@ use nova_supervisor_config::HostService;
 use tokio::sync::Notify;
 
 use self::pods::Pods;
-pub use self::pods::{Pod, PodKind};
-pub use self::service::{Alias, Backend, PodAddress, Route, Service, ServicePort};
+pub(crate) use self::pods::{Pod, PodKind};
+pub(crate) use self::service::{Alias, Backend, PodAddress, Route, Service, ServicePort};
 use super::shards::ShardedMap;
 
 /// Maximum Services of each other tenant that are considered for one pod address. Any tenant can list any address, so
@@ -28,7 +28,7 @@ const MAX_FOREIGN_CLAIMS: usize = 16;
 
 /// The current [`Services`]. Reads take no lock, and an update copies only the shards it changes.
 #[derive(Default)]
-pub struct ServiceTable {
+pub(crate) struct ServiceTable {
     current: ArcSwap<Services>,
     changed: Notify,
 }
@@ -46,7 +46,7 @@ pub(crate) struct ServiceChanges<'a> {
 
 /// All Services at one point in time.
 #[derive(Default, Clone)]
-pub struct Services {
+pub(crate) struct Services {
     /// `.svc.<cluster domain>`. Empty outside Kubernetes.
     suffix: String,
     by_name: ShardedMap<Arc<str>, Arc<Service>>,

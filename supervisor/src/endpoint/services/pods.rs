@@ -11,7 +11,7 @@ use crate::endpoint::shards::ShardedMap;
 
 /// A pod on any node.
 #[derive(Debug)]
-pub struct Pod {
+pub(crate) struct Pod {
     pub uid: Arc<str>,
     pub tenant: String,
     pub kind: PodKind,
@@ -22,7 +22,7 @@ pub struct Pod {
 
 /// Whether a pod is in nova.
 #[derive(Debug)]
-pub enum PodKind {
+pub(crate) enum PodKind {
     /// A pod of the workload with this host, `<workload>.<tenant>.nova`.
     Workload(Host),
     Ordinary(Arc<OrdinaryPod>),

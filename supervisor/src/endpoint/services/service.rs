@@ -10,7 +10,7 @@ use super::pods::Pod;
 
 /// A Kubernetes Service.
 #[derive(Debug)]
-pub struct Service {
+pub(crate) struct Service {
     /// `<tenant>/<name>`. The name is empty if this stands for a single pod or a host service.
     pub name: Arc<str>,
     /// `<name>.<tenant>.svc`, by which rules name a Service outside nova.
@@ -29,7 +29,7 @@ pub struct Service {
 
 /// A port that a [`Service`] declares.
 #[derive(Debug)]
-pub struct ServicePort {
+pub(crate) struct ServicePort {
     /// May be empty.
     pub name: String,
     pub port: u16,
@@ -38,7 +38,7 @@ pub struct ServicePort {
 
 /// The pods of a Service that have the same workload and ports.
 #[derive(Debug)]
-pub struct Backend {
+pub(crate) struct Backend {
     /// `<workload>.<tenant>.nova`, or the Service's own host for addresses outside nova.
     pub host: Host,
     /// The pods' port for each TCP port of the Service.
@@ -49,7 +49,7 @@ pub struct Backend {
 
 /// One address of a [`Backend`].
 #[derive(Debug)]
-pub struct PodAddress {
+pub(crate) struct PodAddress {
     pub ip: IpAddr,
     pub hostname: String,
     /// Whether it receives calls to the Service as a whole.
@@ -60,7 +60,7 @@ pub struct PodAddress {
 
 /// The part of a Service that a call is for. Calls share connections and balancing state only if this is equal.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct Alias {
+pub(crate) struct Alias {
     /// `<tenant>/<name>`.
     pub service: Arc<str>,
     /// The host name or address of a single pod.
@@ -74,7 +74,7 @@ pub struct Alias {
 
 /// A destination that refers to a Service, and the host and port to authorize in its place.
 #[derive(Debug)]
-pub struct Route {
+pub(crate) struct Route {
     pub service: Arc<Service>,
     pub alias: Alias,
     /// The host that the app dialed.

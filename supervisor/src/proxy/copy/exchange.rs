@@ -33,7 +33,7 @@ const MAX_ATTEMPTS: usize = 4;
 const EMPTY_REASON_PHRASE: ReasonPhrase = ReasonPhrase::from_static(b"");
 
 /// A permitted request, ready to be forwarded.
-pub struct ForwardRequest {
+pub(crate) struct ForwardRequest {
     /// The request, rebuilt from parsed values with a canonical target and sanitized headers.
     pub request: Box<Request<RequestBody>>,
     pub meter: Rc<RequestBodyMeter>,

@@ -8,7 +8,7 @@ use nova_audit::Reason;
 use nova_model::host::Authority;
 
 /// A request authority in raw, parsed and canonical form.
-pub struct ParsedAuthority {
+pub(crate) struct ParsedAuthority {
     raw: HeaderValue,
     pub authority: Authority,
     /// The canonical form, as forwarded in `Host`.
@@ -33,7 +33,7 @@ impl ParsedAuthority {
 
 /// A single-entry cache of a connection's most recent authority.
 #[derive(Default)]
-pub struct AuthorityCache(RefCell<Option<Rc<ParsedAuthority>>>);
+pub(crate) struct AuthorityCache(RefCell<Option<Rc<ParsedAuthority>>>);
 
 impl AuthorityCache {
     /// Parses an authority, reusing the cached result if the bytes are identical.

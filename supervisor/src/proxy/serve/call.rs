@@ -23,11 +23,11 @@ use crate::net::stream::PrefixedStream;
 /// This closes an HTTP/1 connection or resets an HTTP/2 stream.
 #[derive(Debug, thiserror::Error)]
 #[error("request ended without a response")]
-pub struct NoResponseError;
+pub(crate) struct NoResponseError;
 
 /// State for one HTTP/2 stream, or for the successive exchanges of an HTTP/1 connection.
 #[derive(Default)]
-pub struct CallState {
+pub(crate) struct CallState {
     permit: RefCell<Option<Permit>>,
     /// Tracks whether a response is in progress.
     pub(super) in_flight: Rc<InFlight>,
@@ -114,7 +114,7 @@ impl CallState {
         }
     }
 
-    pub fn in_flight(&self) -> Rc<InFlight> {
+    pub(crate) fn in_flight(&self) -> Rc<InFlight> {
         Rc::clone(&self.in_flight)
     }
 

@@ -19,7 +19,7 @@ const POLLS_PER_PERIOD: u32 = 8;
 /// Returns how long a client has to send a final request once `endpoint` drains.
 ///
 /// This is capped at half the drain timeout to leave time to serve that request.
-pub fn drain_grace_period(endpoint: &Endpoint) -> Duration {
+pub(crate) fn drain_grace_period(endpoint: &Endpoint) -> Duration {
     MAX_GRACE_PERIOD.min(endpoint.spec().drain_timeout / 2)
 }
 

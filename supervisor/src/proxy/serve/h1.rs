@@ -34,7 +34,11 @@ const RELEASE_DELAY: Duration = Duration::from_secs(1);
 type ClientIo = Box<ValidatedIo<PrefixedStream>>;
 
 /// Serves an HTTP/1 connection.
-pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, close_watcher: &mut CloseWatcher) -> ServeOutcome {
+pub(crate) async fn serve(
+    side: &impl ProxySide,
+    stream: PrefixedStream,
+    close_watcher: &mut CloseWatcher,
+) -> ServeOutcome {
     let mut io = Box::new(
         ValidatedIo::server(stream, side.limits().request_head)
             .with_close_delimited_hook(PrefixedStream::set_reset_on_drop)

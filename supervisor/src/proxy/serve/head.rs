@@ -17,7 +17,7 @@ use crate::protocol::headers;
 ///
 /// # Errors
 /// Returns [`Reason::Malformed`] and writes the violated rule to the record's detail.
-pub fn check_fields(
+pub(crate) fn check_fields(
     head: &request::Parts,
     body: &InboundBody,
     limits: &MessageLimits,
@@ -37,7 +37,7 @@ pub fn check_fields(
 ///
 /// # Errors
 /// Returns [`Reason::Malformed`] if the override is ambiguous or invalid.
-pub fn method_override(head: &request::Parts, record: &mut Record) -> Result<Option<&'static str>, Reason> {
+pub(crate) fn method_override(head: &request::Parts, record: &mut Record) -> Result<Option<&'static str>, Reason> {
     let values = headers::method_overrides(&head.headers);
     let query = head.uri.query().unwrap_or_default();
     method_guard::method_override(head.method.as_str(), values, query).map_err(|error| {
@@ -47,7 +47,7 @@ pub fn method_override(head: &request::Parts, record: &mut Record) -> Result<Opt
 }
 
 /// Builds the policy input for a request by extending the connection's input with the fields that rules match on.
-pub fn request_input(
+pub(crate) fn request_input(
     connect: &Input,
     head: &request::Parts,
     method_override: Option<&str>,
@@ -65,7 +65,7 @@ pub fn request_input(
 /// Returns the limits for a request body, given the upstream's HTTP version.
 ///
 /// An HTTP/2 stream has no body timeout if the upstream is multiplexed, since it then ties up no connection.
-pub fn body_rules(limits: &HttpLimits, body: &InboundBody, upstream: UpstreamProtocol) -> BodyRules {
+pub(crate) fn body_rules(limits: &HttpLimits, body: &InboundBody, upstream: UpstreamProtocol) -> BodyRules {
     let rules = limits.request_body.clone();
     let is_multiplexed = upstream != UpstreamProtocol::Http1 && matches!(body, InboundBody::Http2(_));
     if is_multiplexed { rules.without_timeout() } else { rules }
@@ -74,14 +74,14 @@ pub fn body_rules(limits: &HttpLimits, body: &InboundBody, upstream: UpstreamPro
 /// Returns whether the request is a WebSocket handshake (RFC 6455, section 4.1).
 ///
 /// Other `Upgrade` values are ignored, as RFC 9110, section 7.8 permits. Some clients offer h2c on every request.
-pub fn is_websocket_upgrade(head: &request::Parts) -> bool {
+pub(crate) fn is_websocket_upgrade(head: &request::Parts) -> bool {
     head.version == Version::HTTP_11 && head.method == Method::GET && headers::is_websocket_upgrade(&head.headers)
 }
 
 /// Returns whether an absolute target's scheme implies TLS, or `None` if the scheme is unsupported.
 ///
 /// `ws://` and `wss://` (RFC 6455, section 3) are supported only in a WebSocket handshake.
-pub fn scheme_uses_tls(uri: &Uri, is_websocket: bool) -> Option<bool> {
+pub(crate) fn scheme_uses_tls(uri: &Uri, is_websocket: bool) -> Option<bool> {
     let scheme = uri.scheme_str()?;
     let schemes = [("http", false), ("https", true), ("ws", false), ("wss", true)];
     let supported = &schemes[..if is_websocket { 4 } else { 2 }];
@@ -93,7 +93,11 @@ pub fn scheme_uses_tls(uri: &Uri, is_websocket: bool) -> Option<bool> {
 ///
 /// # Errors
 /// Returns [`Reason::BadPath`] if the path is not a valid URI.
-pub fn rewrite_target(head: &mut request::Parts, authority: HeaderValue, path: &CanonicalPath) -> Result<(), Reason> {
+pub(crate) fn rewrite_target(
+    head: &mut request::Parts,
+    authority: HeaderValue,
+    path: &CanonicalPath,
+) -> Result<(), Reason> {
     head.headers.insert(header::HOST, authority);
     head.uri = match head.uri.path_and_query() {
         // `as_str` also returns "/" for an empty path.

@@ -17,7 +17,7 @@ use crate::conn::reply::{ErrorFormat, error_response, json_response};
 use crate::protocol::mcp::{self, McpError, McpRequest};
 
 /// A request whose decision depends on its body.
-pub struct DeferredRequest {
+pub(crate) struct DeferredRequest {
     request: Box<Request<InboundBody>>,
     record: Record,
     /// Whether the client waits for `100 Continue` before sending the body.

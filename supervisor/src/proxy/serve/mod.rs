@@ -51,18 +51,18 @@ use crate::net::stream::{PrefixedStream, Stream};
 use crate::policy::active::PolicyCell;
 use crate::proxy::copy::{self, ForwardRequest, SwitchedUpstream};
 
-pub use self::authority::{AuthorityCache, ParsedAuthority};
-pub use self::call::{CallState, NoResponseError};
-pub use self::graceful::drain_grace_period;
-pub use self::h1::serve as serve_http1;
-pub use self::head::{
+pub(crate) use self::authority::{AuthorityCache, ParsedAuthority};
+pub(crate) use self::call::{CallState, NoResponseError};
+pub(crate) use self::graceful::drain_grace_period;
+pub(crate) use self::h1::serve as serve_http1;
+pub(crate) use self::head::{
     body_rules, check_fields, is_websocket_upgrade, method_override, request_input, rewrite_target, scheme_uses_tls,
 };
-pub use self::mcp::DeferredRequest;
+pub(crate) use self::mcp::DeferredRequest;
 
 /// State shared by ingress and egress on one data-plane thread.
 #[derive(Clone)]
-pub struct WorkerContext {
+pub(crate) struct WorkerContext {
     pub decider: Rc<Decider>,
     pub dialer: Rc<Dialer>,
     pub audit: Arc<AuditSink>,
@@ -73,7 +73,7 @@ pub struct WorkerContext {
 }
 
 /// The direction-specific (ingress or egress) half of an HTTP connection.
-pub trait ProxySide {
+pub(crate) trait ProxySide {
     /// Returns the endpoint that owns the connection.
     fn endpoint(&self) -> &Arc<Endpoint>;
     /// Returns the endpoint configuration that applies for the connection's lifetime.
@@ -158,7 +158,7 @@ pub trait ProxySide {
 }
 
 /// An authorized request that is ready to forward.
-pub struct PreparedRequest {
+pub(crate) struct PreparedRequest {
     pub permit: Permit,
     /// The rewritten request.
     pub forward: ForwardRequest,
@@ -174,14 +174,14 @@ pub struct PreparedRequest {
 }
 
 /// The reason why [`ProxySide::prepare`] has no request to forward.
-pub enum PrepareError {
+pub(crate) enum PrepareError {
     /// The response to send to the client.
     Denied(Box<Response<ResponseBody>>),
     Deferred(Box<DeferredRequest>),
 }
 
 /// The reason why [`ProxySide::authorize_request`] has issued no permit.
-pub enum Unprepared {
+pub(crate) enum Unprepared {
     Denied(Reason),
     /// The policy needs the MCP message in the body of this request.
     NeedsMessage(Box<Request<InboundBody>>),
@@ -204,7 +204,7 @@ impl From<Reason> for Unprepared {
 }
 
 /// A request's method and target, formatted lazily because only error responses need them.
-pub struct RequestSummary {
+pub(crate) struct RequestSummary {
     method: Method,
     uri: Uri,
 }
@@ -215,7 +215,7 @@ impl RequestSummary {
     }
 
     /// Formats the method and up to 512 characters of the target. The query is omitted because it may be sensitive.
-    pub fn format(&self) -> String {
+    pub(crate) fn format(&self) -> String {
         let target = self.uri.to_string();
         let target = unescape_target(&target);
         let target = target.split(['?', '#']).next().unwrap_or_default();
@@ -224,14 +224,14 @@ impl RequestSummary {
 }
 
 /// The outcome of serving a connection.
-pub struct ServeOutcome {
+pub(crate) struct ServeOutcome {
     pub reason: Reason,
     /// A protocol violation that occurred outside any request.
     pub violation: Option<ProtocolViolation>,
 }
 
 /// A protocol violation that is not attributable to a request.
-pub struct ProtocolViolation {
+pub(crate) struct ProtocolViolation {
     /// Audit detail that identifies the violated rule.
     detail: DetailCode,
     /// Human-readable description of the violation.
@@ -266,7 +266,11 @@ impl ServeOutcome {
 }
 
 /// Detects the HTTP version and serves the connection until it ends, the endpoint closes or the policy revokes it.
-pub async fn serve(side: &impl ProxySide, stream: PrefixedStream, close_watcher: &mut CloseWatcher) -> ServeOutcome {
+pub(crate) async fn serve(
+    side: &impl ProxySide,
+    stream: PrefixedStream,
+    close_watcher: &mut CloseWatcher,
+) -> ServeOutcome {
     let version = sniff::detect_version(side, stream, close_watcher).await;
     close_watcher.replay_stage();
 
