@@ -8,6 +8,10 @@ use nova_proto::ids::ImageDigest;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::storage::{
+    ApproveProfile, ClaimProject, CreateVolume, DistrustPath, ImageRemoval, PruneImages, ReleaseVolumes, RemoveImage,
+    RemoveProfile, RemoveRecordings, RemoveVolume,
+};
 use crate::{Grant, LabelSelector, NetworkMembership, Workload, WorkloadInfo, WorkloadStatus};
 
 /// A request that has its own type of result.
@@ -63,6 +67,36 @@ calls! {
     "end_recordings": EndRecordings -> (),
     "ready": Ready -> (),
     "shutdown": Shutdown -> (),
+
+    "remove_image": RemoveImage -> ImageRemoval,
+    "prune_images": PruneImages -> Vec<ImageDigest>,
+    "approve_profile": ApproveProfile -> Vec<String>,
+    "remove_profile": RemoveProfile -> (),
+    "remove_recordings": RemoveRecordings -> (),
+    "create_volume": CreateVolume -> (),
+    "remove_volume": RemoveVolume -> bool,
+    "release_volumes": ReleaseVolumes -> Vec<String>,
+    "claim_project": ClaimProject -> (),
+    "distrust_path": DistrustPath -> (),
+}
+
+impl Request {
+    /// Returns false for the calls that a stopped node serves in a short-lived process, without starting any workload.
+    pub fn needs_daemon(&self) -> bool {
+        !matches!(
+            self,
+            Self::RemoveImage(_)
+                | Self::PruneImages(_)
+                | Self::ApproveProfile(_)
+                | Self::RemoveProfile(_)
+                | Self::RemoveRecordings(_)
+                | Self::CreateVolume(_)
+                | Self::RemoveVolume(_)
+                | Self::ReleaseVolumes(_)
+                | Self::ClaimProject(_)
+                | Self::DistrustPath(_)
+        )
+    }
 }
 
 /// Warnings and other remarks on a successful call, to be shown to the user.

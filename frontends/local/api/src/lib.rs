@@ -12,6 +12,7 @@
 mod calls;
 mod grant;
 mod status;
+mod storage;
 mod workload;
 
 use serde::{Deserialize, Serialize};
@@ -19,11 +20,12 @@ use serde::{Deserialize, Serialize};
 pub use self::calls::*;
 pub use self::grant::*;
 pub use self::status::*;
+pub use self::storage::*;
 pub use self::workload::*;
 
 /// Incremented with every incompatible change. [`Greeting`] and [`Shutdown`] never change, so that any client can
 /// recognize and stop any node.
-pub const API_VERSION: u32 = 4;
+pub const API_VERSION: u32 = 5;
 /// Maximum length of a request, in bytes. It exceeds Linux's limit on a command and its environment.
 pub const MAX_REQUEST_LEN: u64 = 8 << 20;
 

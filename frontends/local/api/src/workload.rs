@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use nova_proto::ids::ImageDigest;
 use nova_proto::spec::{GuestSpec, Runtime};
 use serde::{Deserialize, Serialize};
 
@@ -230,6 +231,16 @@ impl Workload {
     /// Returns the runtime that `--isolation` selected.
     pub fn runtime(&self) -> Runtime {
         self.guest.runtime.unwrap_or_default()
+    }
+
+    /// Returns whether it runs the image with this ID.
+    pub fn has_image(&self, image: &ImageDigest) -> bool {
+        self.guest.image.as_deref() == Some(image.as_str())
+    }
+
+    /// Returns whether it runs under an approved syscall profile.
+    pub fn is_enforced(&self) -> bool {
+        self.is_supervised && !self.guest.record_syscalls
     }
 
     /// Returns its name within its project, or among the workloads of `nova run`.

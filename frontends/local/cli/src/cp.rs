@@ -14,6 +14,7 @@ use nova_local::files::{Files, base_name, names_directory};
 use nova_local::home::Home;
 use nova_local::records;
 use nova_local::shares::SharedPaths;
+use nova_local_api::DistrustPath;
 
 use crate::{node, output};
 
@@ -128,9 +129,10 @@ impl Transfer<'_> {
 
     /// Records the copy like a writable share, since the guest can plant a `.git` or a preset in it too.
     fn distrust(&self, copy: PathBuf) -> anyhow::Result<()> {
-        let lock = self.home.lock()?;
-        let shared = SharedPaths::load(self.home)?;
-        if shared.was_shared(&copy) { Ok(()) } else { Ok(shared.add(self.home, &lock, [copy])?) }
+        if SharedPaths::load(self.home)?.was_shared(&copy) {
+            return Ok(());
+        }
+        Ok(node::client(self.home).call(DistrustPath { path: copy })?)
     }
 
     fn upload(&self) -> anyhow::Result<()> {

@@ -2,22 +2,19 @@
 
 use std::io::{self, IsTerminal};
 use std::os::unix::fs::MetadataExt;
-use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use indicatif::DecimalBytes;
 use nova_images::store::{Image, ImageStore};
-use nova_local::hints;
 use nova_local::home::Home;
 use nova_local::profile::short_id;
 use nova_local::shares::SharedPaths;
-use nova_local::{records, trash};
-use nova_local_api::Workload;
+use nova_local_api::{ErrorCode, ImageRemoval, PruneImages, RemoveImage};
 use nova_proto::ids::ImageDigest;
 use nova_registry::{PulledImage, Puller, find_by_id, parse_platform, stored_name};
 use serde::Serialize;
 
-use crate::{output, progress};
+use crate::{node, output, progress};
 
 /// The width that the other columns leave.
 const MAX_NAME_WIDTH: usize = 46;
@@ -121,49 +118,36 @@ pub(crate) fn list(home: &Home, args: &ImagesArgs) -> anyhow::Result<()> {
 
 /// Removes names, and each image that loses its last name or is selected by ID.
 pub(crate) fn remove(home: &Home, args: &RmiArgs) -> anyhow::Result<()> {
-    let store = home.images();
-    let _lock = home.lock()?;
-    let workloads = records::with_storage(home)?;
-    let user = |id: &ImageDigest| workloads.iter().find(|it| it.guest.image.as_deref() == Some(id.as_str()));
-
     for reference in &args.images {
-        let name = stored_name(reference)?;
-        let mut names = store.names()?;
-
-        let id = match names.remove(&name) {
-            Some(removed) if names.values().any(|other| other.id == removed.id) => {
-                store.edit_names(|names| _ = names.remove(&name))?;
-                output::print(&format!("Untagged {}\n", shorten(&name)))?;
-                continue;
-            }
-            Some(removed) => removed.id,
-            None => {
-                let image = find_by_id(&store, reference)?;
-                image.with_context(|| format!("no image {reference}: see `nova images`"))?.id
-            }
-        };
-
-        if let Some(Workload { name, .. }) = user(&id) {
-            bail!("cannot remove {reference}: workload {name} uses it; {}", hints::remove_first(name));
-        }
-
-        delete(&store, &id)?;
+        remove_one(home, reference)?;
     }
 
-    for image in listings(&store)? {
-        if args.dangling && image.names.is_empty() && user(&image.id).is_none() {
-            delete(&store, &image.id)?;
-        }
+    for image in node::client(home).call(PruneImages { dangling: args.dangling })? {
+        output::print(&format!("Deleted {}\n", short_id(&image)))?;
     }
-
-    store.collect_garbage(Duration::ZERO).context("failed to delete unused layers")
+    Ok(())
 }
 
-fn delete(store: &ImageStore, id: &ImageDigest) -> anyhow::Result<()> {
-    let removed = store.remove(id, |dir| trash::remove_tree(dir).map_err(io::Error::other));
-    removed.with_context(|| format!("failed to remove image {}", short_id(id)))?;
+fn remove_one(home: &Home, reference: &str) -> anyhow::Result<()> {
+    let store = home.images();
+    let name = stored_name(reference)?;
 
-    output::print(&format!("Deleted {}\n", short_id(id)))
+    let call = match store.names()?.remove(&name) {
+        Some(named) => RemoveImage { image: named.id, name: Some(name.clone()) },
+        None => {
+            let found = find_by_id(&store, reference)?;
+            let image = found.with_context(|| format!("no image {reference}: see `nova images`"))?;
+            RemoveImage { image: image.id, name: None }
+        }
+    };
+
+    let id = call.image.clone();
+    match node::client(home).call(call) {
+        Ok(ImageRemoval::Untagged) => output::print(&format!("Untagged {}\n", shorten(&name))),
+        Ok(ImageRemoval::Deleted) => output::print(&format!("Deleted {}\n", short_id(&id))),
+        Err(error) if error.code == ErrorCode::FailedPrecondition => bail!("cannot remove {reference}: {error}"),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// Returns all images, most recently pulled first.

@@ -2,8 +2,8 @@
 
 use anyhow::{bail, ensure};
 use nova_local::home::Home;
-use nova_local::{disk, offline, records, volume};
-use nova_local_api::{Remove, Signal, State, WaitCondition, Workload};
+use nova_local::{disk, records};
+use nova_local_api::{ReleaseVolumes, Remove, Signal, State, WaitCondition, Workload};
 use nova_local_client::in_parallel;
 
 use crate::{node, output};
@@ -96,15 +96,14 @@ fn rm_one(home: &Home, workload: &Workload, args: &RmArgs) -> anyhow::Result<()>
     match node::client(home).call(call.clone()) {
         Ok(notes) => node::print_notes(notes),
         Err(error) if node::local(home).is_disk_full(&error) => {
-            let may_be_running = matches!(offline::status(home, workload).state, State::Failed { .. });
-            ensure!(args.force || !may_be_running, "{} may be running: use --force", workload.name);
-            nova_local_node::offline::remove(home, workload, &call)?;
+            node::print_notes(node::client(home).remove_offline(call)?);
         }
         Err(error) => return Err(error.into()),
     }
 
     let Some(project) = &workload.project else { return Ok(()) };
-    match volume::release(home, project, Some(workload.short_name())) {
+    let release = ReleaseVolumes { project: project.clone(), service: Some(workload.short_name().to_owned()) };
+    match node::client(home).call(release) {
         Err(_) if disk::is_low(home) => Ok(()),
         released => Ok(released.map(drop)?),
     }

@@ -196,10 +196,10 @@ fn execute(command: Command) -> anyhow::Result<ExitCode> {
 
 fn execute_locally(command: Command) -> anyhow::Result<ExitCode> {
     let home = Home::open()?;
-    let is_daemon = matches!(command, Command::Node(node::NodeCommand::Run));
+    let is_node = matches!(command, Command::Node(node::NodeCommand::Run | node::NodeCommand::Call));
 
     let result = dispatch(&home, command);
-    if !is_daemon {
+    if !is_node {
         warn_if_disk_is_low(&home);
     }
 

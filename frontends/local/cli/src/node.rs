@@ -1,6 +1,7 @@
 //! `nova node`, and this command's client of the node.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::{Mutex, Once, PoisonError};
 
 use anyhow::{Context, ensure};
@@ -28,6 +29,9 @@ pub(crate) enum NodeCommand {
     /// Run the node in the foreground
     #[command(hide = true)]
     Run,
+    /// Serve one call from standard input, without the daemon
+    #[command(hide = true)]
+    Call,
     /// Keep this login session open while the node runs
     #[command(hide = true)]
     HoldSession { cgroup: std::path::PathBuf },
@@ -39,6 +43,7 @@ pub(crate) fn run(home: &Home, command: &NodeCommand) -> anyhow::Result<()> {
         NodeCommand::Stop => Ok(client(home).shut_down()?),
         NodeCommand::Status { json } => print_status(home, *json),
         NodeCommand::Run => Ok(nova_local_node::run(home)?),
+        NodeCommand::Call => Ok(nova_local_node::serve_one(home, io::stdin().lock(), io::stdout())?),
         NodeCommand::HoldSession { cgroup } => Ok(nova_local_node::hold_session(cgroup)?),
     }
 }

@@ -3,9 +3,10 @@
 use anyhow::ensure;
 use nova_local::home::Home;
 use nova_local::records;
-use nova_local::volume::{Volume, VolumeOwners, create, is_anonymous, list, remove};
+use nova_local::volume::{Volume, VolumeOwners, is_anonymous, list};
+use nova_local_api::{CreateVolume, RemoveVolume};
 
-use crate::output;
+use crate::{node, output};
 
 #[derive(clap::Subcommand)]
 pub(crate) enum VolumeCommand {
@@ -37,7 +38,7 @@ pub(crate) fn run(home: &Home, command: &VolumeCommand) -> anyhow::Result<()> {
     match command {
         VolumeCommand::Create { names } => {
             for name in names {
-                create(home, name)?;
+                node::client(home).call(CreateVolume { name: name.clone() })?;
                 output::print(&format!("{name}\n"))?;
             }
             Ok(())
@@ -60,7 +61,7 @@ pub(crate) fn run(home: &Home, command: &VolumeCommand) -> anyhow::Result<()> {
         }
         VolumeCommand::Rm { names } => {
             for name in names {
-                let existed = remove(home, name)?;
+                let existed = node::client(home).call(RemoveVolume { name: name.clone() })?;
                 ensure!(existed, "no volume {name:?}: see `nova volume ls`");
                 output::print(&format!("{name}\n"))?;
             }
@@ -86,7 +87,7 @@ fn prune(home: &Home, yes: bool) -> anyhow::Result<()> {
     }
 
     for Volume { name, .. } in unused {
-        remove(home, &name)?;
+        node::client(home).call(RemoveVolume { name: name.clone() })?;
         output::print(&format!("{name}\n"))?;
     }
 

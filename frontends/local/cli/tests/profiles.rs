@@ -1,7 +1,14 @@
 //! Syscall profiles: record, approve, and run enforced.
 
 use std::fs;
+use std::process::Command;
 
+use nova_bundle::{KeyPair, VerifyKeys};
+use nova_local::home::Home;
+use nova_local::pid_file;
+use nova_local::profile::short_id;
+use nova_local::profile::store::{self, Recording};
+use nova_proto::ids::ImageDigest;
 use nova_testkit::oci::{self, Layer};
 use serde_json::json;
 
@@ -84,4 +91,65 @@ fn write_image(host: &Host) -> String {
     let busybox = nova_testkit::programs::installed("busybox");
     let programs = Layer::new().copy(&busybox, "opt/one/true").copy(&busybox, "opt/two/true");
     oci::busybox().layer(programs).write(&host.dir().join("image"))
+}
+
+fn digest(digit: &str) -> ImageDigest {
+    ImageDigest::new(format!("sha256:{}", digit.repeat(64))).unwrap()
+}
+
+fn new_home() -> (tempfile::TempDir, Home) {
+    let dir = tempfile::tempdir().unwrap();
+    let home = Home::at(dir.path()).unwrap();
+    ["node/policy", "node/recordings"].iter().for_each(|dir| fs::create_dir(home.join(dir)).unwrap());
+    let pair = KeyPair::es256().unwrap();
+    let mut keys = VerifyKeys::default();
+    keys.insert(nova_local::pod::KEY_ID, pair.algorithm, &pair.public_pem);
+    nova_local::home::write_private(&home.join("node/key.pem"), pair.private_pem.as_bytes()).unwrap();
+    fs::write(home.join("node/policy/keys.json"), keys.to_json()).unwrap();
+    (dir, home)
+}
+
+/// Writes the recording of a workload that has run `program`, followed by `tail`.
+fn record(home: &Home, workload: &str, image: &ImageDigest, program: &str, tail: &str) {
+    let exec = json!({
+        "tenant": "local", "workload": workload, "image": image, "kind": "syscall", "reason": "recorded",
+        "arch": "x86_64", "number": 59, "program": program, "sha256": "7".repeat(64),
+    });
+    fs::write(home.join(format!("node/recordings/{workload}.jsonl")), format!("{exec}\n{tail}")).unwrap();
+}
+
+fn approve(home: &Home, target: &str) {
+    let mut nova = Command::new(env!("CARGO_BIN_EXE_nova"));
+    nova.env("NOVA_HOME", home.dir()).args(["profile", "approve", "--yes", target]);
+
+    assert!(nova.status().unwrap().success());
+    assert!(pid_file::is_stopped(home));
+}
+
+fn programs(home: &Home, image: &ImageDigest) -> Vec<String> {
+    store::active(home, image).unwrap().unwrap().nova.programs.into_iter().map(|program| program.path).collect()
+}
+
+#[test]
+fn merges_only_selected_recordings() {
+    let (_dir, home) = new_home();
+    let image = digest("a");
+    record(&home, "first", &image, "/bin/one", "");
+    record(&home, "second", &image, "/bin/two", "");
+    record(&home, "other", &digest("b"), "/bin/three", "");
+    approve(&home, "first");
+    assert_eq!(programs(&home, &image), ["/bin/one"]);
+
+    approve(&home, short_id(&image));
+    assert_eq!(programs(&home, &image), ["/bin/one", "/bin/two"]);
+    assert_eq!(Vec::from_iter(Recording::all(&home).unwrap().into_iter().map(|it| it.workload)), ["other"]);
+}
+
+#[test]
+fn notices_gaps_in_recordings() {
+    let (_dir, home) = new_home();
+    for (tail, is_incomplete) in [("{\"kind\":\"sys", false), ("{\"kind\":\"dropped\"}\n", true), ("{\"ki\n", true)] {
+        record(&home, "first", &digest("a"), "/bin/one", tail);
+        assert_eq!(Recording::all(&home).unwrap()[0].is_incomplete, is_incomplete, "{tail}");
+    }
 }

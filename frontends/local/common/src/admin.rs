@@ -78,7 +78,7 @@ impl Instance {
 }
 
 /// Returns the admin socket of the syscall supervisor.
-pub(crate) fn syscall_socket(home: &Home) -> PathBuf {
+pub fn syscall_socket(home: &Home) -> PathBuf {
     home.join("node/syscalls/admin.sock")
 }
 

@@ -14,7 +14,7 @@
 //! | `node/` | Keys, secrets, configuration, the bundle and the daemons' logs |
 //! | `run/`, `guests/` | The node agent's run directory and guest root |
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
 use std::path::{Path, PathBuf};
@@ -23,7 +23,6 @@ use nix::unistd::geteuid;
 use nova_daemon::files::{self, FileMode, ReplaceOptions};
 use nova_images::store::ImageStore;
 use nova_launcher::Role;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::host::{HostError, file_system};
@@ -175,28 +174,6 @@ impl Home {
             }
         }
     }
-
-    pub fn write_json(&self, _lock: &StateLock, name: &str, value: &impl Serialize) -> Result<(), StateError> {
-        let json = serde_json::to_vec_pretty(value)?;
-        write_private(&self.join(name), &json)?;
-        Ok(())
-    }
-
-    /// Waits for exclusive access to the images, volumes, profiles and approvals. The daemon holds it while it adds or
-    /// deletes a record, so that no command deletes the files of a new workload.
-    pub fn lock(&self) -> Result<StateLock, StateError> {
-        let path = self.join("node/state.lock");
-
-        let file = File::create(&path).map_err(StateError::file("lock", &path))?;
-        file.lock().map_err(StateError::file("lock", &path))?;
-        Ok(StateLock { _file: file })
-    }
-}
-
-/// Proof of [`Home::lock`]. The lock is not reentrant.
-#[derive(Debug)]
-pub struct StateLock {
-    _file: File,
 }
 
 pub fn create_private_dir(dir: &Path) -> Result<(), StateError> {

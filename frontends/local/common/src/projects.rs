@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::home::{Home, StateError, StateLock};
+use crate::home::{Home, StateError};
 
-const RECORD: &str = "projects.json";
+/// The file that holds the [`ProjectDirs`].
+pub const RECORD: &str = "projects.json";
 
 /// The directories of the projects that have been started, by name.
 #[derive(Default, Serialize, Deserialize)]
@@ -19,10 +20,9 @@ impl ProjectDirs {
         home.read_json(RECORD)
     }
 
-    pub fn set(home: &Home, lock: &StateLock, project: &str, dir: &Path) -> Result<(), StateError> {
-        let mut dirs = Self::load(home)?;
-        dirs.0.insert(project.to_owned(), dir.to_owned());
-        home.write_json(lock, RECORD, &dirs)
+    /// Gives a name to a directory, in memory.
+    pub fn insert(&mut self, project: String, dir: PathBuf) {
+        self.0.insert(project, dir);
     }
 
     pub fn get(&self, project: &str) -> Option<&Path> {

@@ -1,21 +1,20 @@
-//! Workload records: what the user asked for, one JSON file per workload.
+//! Reads the workload records, one JSON file per workload.
 //!
-//! Commands also read them, so that they can name a workload and show its logs while the node is stopped.
+//! Only the node writes them. Commands read them to name a workload and show its logs while the node is stopped.
 
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io::ErrorKind;
 use std::net::Ipv4Addr;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use nova_local_api::Workload;
 
 use crate::grant::join;
-use crate::home::{Home, StateError, write_private};
+use crate::home::{Home, StateError};
 use crate::projects::ProjectDirs;
-use crate::trash;
 
 /// The extension of a record that is being removed. Renaming a file needs no free space.
-const REMOVED: &str = "removed";
+pub const REMOVED: &str = "removed";
 
 /// A failure to find the workload that the user has named.
 #[derive(Debug, thiserror::Error)]
@@ -158,47 +157,4 @@ fn has_container_name(workload: &Workload, name: &str) -> bool {
 
 fn is_in(workload: &Workload, projects: &[&str]) -> bool {
     workload.project.as_deref().is_some_and(|project| projects.contains(&project))
-}
-
-/// Writes the record.
-pub fn save(home: &Home, workload: &Workload) -> Result<(), StateError> {
-    if let Some(damage) = &workload.damage {
-        return Err(StateError::DamagedRecord { damage: damage.clone() });
-    }
-
-    let path = if workload.is_removed { removed_path(home, workload) } else { path(home, workload) };
-    let json = serde_json::to_vec_pretty(workload)?;
-    write_private(&path, &json)?;
-    Ok(())
-}
-
-/// Durably marks the saved record as removed, or clears the mark.
-pub fn set_removed(home: &Home, workload: &Workload, is_removed: bool) -> Result<(), StateError> {
-    let live = path(home, workload);
-    let removed = removed_path(home, workload);
-    let (from, to) = if is_removed { (live, removed) } else { (removed, live) };
-
-    match rename_record(home, &from, &to) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        renamed => renamed.map_err(StateError::file("rename", &from)),
-    }
-}
-
-/// Deletes a record that is marked as removed.
-pub fn delete(home: &Home, workload: &Workload) -> Result<(), StateError> {
-    trash::remove_tree(&removed_path(home, workload))
-}
-
-fn removed_path(home: &Home, workload: &Workload) -> PathBuf {
-    path(home, workload).with_extension(REMOVED)
-}
-
-fn path(home: &Home, workload: &Workload) -> PathBuf {
-    home.join("workloads").join(format!("{}.json", workload.pod_uid))
-}
-
-/// Renames a record, and syncs its directory.
-fn rename_record(home: &Home, from: &Path, to: &Path) -> io::Result<()> {
-    fs::rename(from, to)?;
-    fs::File::open(home.join("workloads"))?.sync_all()
 }

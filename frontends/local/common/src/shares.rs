@@ -14,9 +14,10 @@ use nova_model::spec::MountSpec;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, mkdirat, openat2};
 use rustix::io::Errno;
 
-use crate::home::{Home, StateError, StateLock};
+use crate::home::{Home, StateError};
 
-const RECORD: &str = "shares.json";
+/// The file that lists the real paths of all writable shares, past and present.
+pub const RECORD: &str = "shares.json";
 /// Linux's `MAXSYMLINKS`.
 const MAX_SYMLINKS: usize = 40;
 /// Bounds the memory for a Compose or environment file, which may be `/dev/zero`.
@@ -86,17 +87,6 @@ impl SharedPaths {
 
         self.mounted.extend(real);
         self
-    }
-
-    /// Records more real paths.
-    pub fn add(
-        mut self,
-        home: &Home,
-        lock: &StateLock,
-        paths: impl IntoIterator<Item = PathBuf>,
-    ) -> Result<(), StateError> {
-        self.paths.extend(paths);
-        home.write_json(lock, RECORD, &self.paths)
     }
 
     /// Returns whether the file at the real path is in a share or a checkout.

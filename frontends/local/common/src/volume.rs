@@ -12,20 +12,22 @@ use std::path::{Component, Path, PathBuf};
 
 use nova_agent::guest::sharing_remedy;
 use nova_images::store::Image;
-use nova_local_api::{Notes, Ownership, POD_UID_BYTES, Workload};
+use nova_local_api::{ClaimProject, Destination, Notes, Ownership, POD_UID_BYTES, Workload};
 use nova_model::ValueError;
 use nova_model::spec::MountSpec;
 use nova_proto::spec::Runtime;
 use serde::{Deserialize, Serialize};
 
-use crate::home::{Home, StateError, StateLock, create_private_dir, write_private};
+use crate::home::{Home, StateError};
 use crate::projects::ProjectDirs;
-use crate::{hints, records, trash};
+use crate::records;
 
 const DISK_SUFFIX: &str = ".ext4";
 const ANONYMOUS_PREFIX: &str = "anonymous-";
-const DECLARED_DIR: &str = "declared-volumes";
-const RECORD: &str = "volumes.json";
+/// The directory with an empty file for each volume of `nova volume create`.
+pub const DECLARED_DIR: &str = "declared-volumes";
+/// The file that holds the [`VolumeOwners`].
+pub const RECORD: &str = "volumes.json";
 /// The runtime's own mounts. Images for systemd declare a `VOLUME` in one.
 const KERNEL_DIRS: [&str; 3] = ["/proc", "/sys", "/dev"];
 
@@ -71,6 +73,11 @@ pub enum VolumeError {
     InUse { name: String, user: String, remedy: String },
     #[error("another directory has just started project {project}: choose another name with -p")]
     ProjectTaken { project: String },
+    #[error(
+        "the project name {name} belongs to {owner:?}: choose another with -p or `name`, or pass `-p {name}` to take \
+         over its services and volumes"
+    )]
+    ProjectInUse { name: String, owner: PathBuf },
     #[error(
         "the volume at {target:?} was created for the other isolation: change `isolation` back, or run `nova down` \
          to start with an empty one"
@@ -142,28 +149,49 @@ impl VolumeOwners {
         is_needed.then_some(project.as_str())
     }
 
-    fn save(&self, home: &Home, lock: &StateLock) -> Result<(), StateError> {
-        let owned: BTreeMap<_, _> = self.0.iter().filter(|(_, owner)| owner.is_some()).collect();
-        home.write_json(lock, RECORD, &owned)
+    /// Notes the owner of the volumes that a new workload will create. Returns warnings.
+    pub fn register(&mut self, workload: &Workload) -> Notes {
+        let mut notes = Notes::new();
+        for (target, name) in self.of_service(workload) {
+            if workload.guest.mounts.iter().all(|mount| mount.volume.as_deref() != Some(name)) {
+                let service = workload.short_name();
+                notes.push(format!("warning: {service} no longer mounts {name}, which has the data of {target:?}"));
+            }
+        }
+
+        for MountSpec { volume, target, .. } in &workload.guest.mounts {
+            let Some(name) = volume else { continue };
+            if let Some(project) = &workload.project {
+                let mount = ServiceMount { service: workload.short_name().to_owned(), target: target.into() };
+                let owner = Owner { project: project.clone(), mount: is_anonymous(name).then_some(mount) };
+                self.0.entry(name.clone()).or_insert(Some(owner));
+            } else if let Some(project) = self.project(name) {
+                notes.push(format!("warning: volume {name} belongs to project {project}"));
+            }
+        }
+
+        notes
     }
-}
 
-/// Creates a volume that belongs to no project, unless it exists. Its first workload determines its kind.
-pub fn create(home: &Home, name: &str) -> Result<(), VolumeError> {
-    nova_model::parse_volume_name(name).map_err(|cause| VolumeError::InvalidName { name: name.to_owned(), cause })?;
+    /// Detaches the anonymous volumes of one service of a project, or of all. Returns their names.
+    pub fn release(&mut self, project: &str, service: Option<&str>) -> Vec<String> {
+        let mut released = Vec::new();
+        for (name, owner) in &mut self.0 {
+            if let Some(owner) = owner
+                && owner.project == project
+                && owner.mount.take_if(|mount| service.is_none_or(|service| service == mount.service)).is_some()
+            {
+                released.push(name.clone());
+            }
+        }
 
-    let lock = home.lock()?;
-    if exists(home, name)? {
-        return Ok(());
+        released
     }
 
-    // This drops the owner of any deleted volume that had the same name.
-    VolumeOwners::load(home)?.save(home, &lock)?;
-
-    let dir = home.join(DECLARED_DIR);
-    create_private_dir(&dir)?;
-    write_private(&dir.join(name), b"")?;
-    Ok(())
+    /// Returns the contents of [`RECORD`].
+    pub fn to_record(&self) -> impl Serialize {
+        self.0.iter().filter(|(_, owner)| owner.is_some()).collect::<BTreeMap<_, _>>()
+    }
 }
 
 pub fn exists(home: &Home, name: &str) -> Result<bool, StateError> {
@@ -197,26 +225,6 @@ pub fn is_disk(home: &Home, name: &str) -> bool {
 /// Returns the mounts of the volume `name` in `workload`.
 pub fn mounts_of<'a>(workload: &'a Workload, name: &'a str) -> impl Iterator<Item = &'a MountSpec> {
     workload.guest.mounts.iter().filter(move |mount| mount.volume.as_deref() == Some(name))
-}
-
-/// Deletes a volume that no workload uses. Returns whether it existed.
-pub fn remove(home: &Home, name: &str) -> Result<bool, VolumeError> {
-    let lock = home.lock()?;
-    let Some(volume) = list(home)?.into_iter().find(|volume| volume.name == name) else { return Ok(false) };
-    if let Some(user) = volume.used_by.first() {
-        return Err(VolumeError::InUse {
-            name: name.to_owned(),
-            user: user.to_owned(),
-            remedy: hints::remove_first(user),
-        });
-    }
-
-    let trashed = trash::put(home, &volume.path)?;
-    trash::remove_tree(&home.join(DECLARED_DIR).join(name))?;
-    drop(lock);
-
-    trash::delete(trashed)?;
-    Ok(true)
 }
 
 /// Returns the disks and directories of a workload's volumes.
@@ -276,6 +284,30 @@ fn normalize(path: &str) -> PathBuf {
     normal
 }
 
+/// Fails if the claim would give a directory the workloads or volumes of another, without the user asking for that.
+pub fn check_claim(home: &Home, claim: &ClaimProject) -> Result<(), VolumeError> {
+    let dirs = ProjectDirs::load(home)?;
+    let Some(owner) = dirs.get(&claim.project).filter(|owner| *owner != claim.dir) else { return Ok(()) };
+
+    if !claim.take_over && is_in_use(home, &claim.project)? {
+        return Err(VolumeError::ProjectInUse { name: claim.project.clone(), owner: owner.to_owned() });
+    }
+    Ok(())
+}
+
+/// Returns whether a project has workloads, volumes or callers.
+fn is_in_use(home: &Home, project: &str) -> Result<bool, StateError> {
+    let is_callee = |to: &Destination| matches!(to, Destination::Workload(to) if to.project(None) == Some(project));
+    for workload in records::list(home)? {
+        if workload.project.as_deref() == Some(project) || workload.grants.iter().any(|grant| is_callee(&grant.to)) {
+            return Ok(true);
+        }
+    }
+
+    let owners = VolumeOwners::load(home)?;
+    Ok(owners.of_project(project).next().is_some())
+}
+
 /// Checks the ownership, and gives `workload` the anonymous volumes of its predecessor.
 pub fn apply_ownership(home: &Home, ownership: &Ownership, workload: &mut Workload) -> Result<(), VolumeError> {
     let Ownership { project, dir, volumes } = ownership;
@@ -311,53 +343,6 @@ pub fn inherit(home: &Home, owners: &VolumeOwners, workload: &mut Workload) -> R
     }
 
     Ok(())
-}
-
-/// Records the owner of the volumes that a new workload will create.
-pub fn register(home: &Home, lock: &StateLock, workload: &Workload) -> Result<Notes, StateError> {
-    let mut owners = VolumeOwners::load(home)?;
-    let mut notes = Notes::new();
-    for (target, name) in owners.of_service(workload) {
-        if workload.guest.mounts.iter().all(|mount| mount.volume.as_deref() != Some(name)) {
-            let service = workload.short_name();
-            notes.push(format!("warning: {service} no longer mounts {name}, which has the data of {target:?}"));
-        }
-    }
-
-    for MountSpec { volume, target, .. } in &workload.guest.mounts {
-        let Some(name) = volume else { continue };
-        if let Some(project) = &workload.project {
-            let mount = ServiceMount { service: workload.short_name().to_owned(), target: target.into() };
-            let owner = Owner { project: project.clone(), mount: is_anonymous(name).then_some(mount) };
-            owners.0.entry(name.clone()).or_insert(Some(owner));
-        } else if let Some(project) = owners.project(name) {
-            notes.push(format!("warning: volume {name} belongs to project {project}"));
-        }
-    }
-
-    owners.save(home, lock)?;
-    Ok(notes)
-}
-
-/// Makes one service of a project, or all, start with new anonymous volumes. Returns the old ones, which remain.
-pub fn release(home: &Home, project: &str, service: Option<&str>) -> Result<Vec<String>, StateError> {
-    let lock = home.lock()?;
-    let mut owners = VolumeOwners::load(home)?;
-
-    let mut released = Vec::new();
-    for (name, owner) in &mut owners.0 {
-        if let Some(owner) = owner
-            && owner.project == project
-            && owner.mount.take_if(|mount| service.is_none_or(|service| service == mount.service)).is_some()
-        {
-            released.push(name.clone());
-        }
-    }
-
-    if !released.is_empty() {
-        owners.save(home, &lock)?;
-    }
-    Ok(released)
 }
 
 /// Returns the paths of a workload's anonymous volumes that no other workload mounts.

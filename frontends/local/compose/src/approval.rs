@@ -3,11 +3,12 @@
 //! The author of a Compose file, or a service that can write to it, is not the user. The access is taken from the
 //! drafts that are then created, so edits after the prompt have no effect.
 
+use std::fs::File;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
 use nova_daemon::terminal::escape;
-use nova_local::home::Home;
+use nova_local::home::{Home, StateError, write_private};
 use nova_local_api::{Destination, Grant, Scope, Workload};
 use nova_local_client::secret;
 use nova_proto::spec::Runtime;
@@ -232,10 +233,15 @@ fn grant_access(grant: &Grant, workload: &Workload) -> Access {
 }
 
 fn save(home: &Home, approval: Approval) -> Result<(), ComposeError> {
-    let lock = home.lock()?;
+    // Only `nova up` uses this file, so it has a lock of its own.
+    let path = home.join("node/approvals.lock");
+    let lock = File::create(&path).map_err(StateError::file("lock", &path))?;
+    lock.lock().map_err(StateError::file("lock", &path))?;
+
     let mut approvals: Vec<Approval> = home.read_json(RECORD)?;
     approvals.retain(|other| other.project != approval.project);
     approvals.push(approval);
 
-    Ok(home.write_json(&lock, RECORD, &approvals)?)
+    write_private(&home.join(RECORD), &serde_json::to_vec_pretty(&approvals)?)?;
+    Ok(())
 }

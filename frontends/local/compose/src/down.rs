@@ -4,6 +4,7 @@ use std::path::Path;
 
 use nova_local::home::Home;
 use nova_local::{records, volume};
+use nova_local_api::{ReleaseVolumes, RemoveVolume};
 use nova_local_client::LocalNode;
 
 use crate::error::ComposeError;
@@ -84,11 +85,11 @@ impl Removal {
         if let Some(volumes) = &self.volumes
             && let Some(selected) = &self.selected
         {
-            ownership::remove_volumes(home, &self.name, volumes, &workloads, observer)?;
-            volume::remove(home, &nova_build::cache_volume(&selected.project.build_scope()))?;
+            ownership::remove_volumes(node, &self.name, volumes, &workloads, observer)?;
+            node.client().call(RemoveVolume { name: nova_build::cache_volume(&selected.project.build_scope()) })?;
         }
 
-        for volume in volume::release(home, &self.name, None)? {
+        for volume in node.client().call(ReleaseVolumes { project: self.name, service: None })? {
             observer.report(Event::VolumeReleased(&volume));
         }
         Ok(())

@@ -28,11 +28,6 @@ const BUILD_REMEDY: &str = "If calls were denied, grant them with `nova up --bui
 pub enum ComposeError {
     #[error("cannot use {file}: {cause}")]
     Project { file: PathBuf, cause: Box<ProjectError> },
-    #[error(
-        "the project name {name} belongs to {owner:?}: choose another with -p or `name`, or pass `-p {name}` to take \
-         over its services and volumes"
-    )]
-    NameInUse { name: String, owner: PathBuf },
     #[error("cannot start service {key}: {cause}")]
     Listen { key: String, cause: ListenError },
     #[error("cannot start service {key}: {owner} already publishes {address}; choose another port")]

@@ -3,10 +3,9 @@
 use std::fs::{self, File};
 
 use nova_local::home::{Home, StateError};
-use nova_local::projects::ProjectDirs;
-use nova_local::records;
 use nova_local::volume::{self, VolumeOwners};
-use nova_local_api::{Destination, Workload};
+use nova_local_api::{ClaimProject, RemoveVolume, Workload};
+use nova_local_client::LocalNode;
 
 use crate::error::ComposeError;
 use crate::event::{Event, Observer};
@@ -37,26 +36,21 @@ impl ProjectLock {
 
 /// Fails if the project's name is in use by another directory, unless the user chose it on the command line.
 pub(crate) fn check_name(home: &Home, project: &Project) -> Result<(), ComposeError> {
-    let name = &project.name;
-    let dirs = ProjectDirs::load(home)?;
-    let Some(owner) = dirs.get(name).filter(|owner| *owner != project.dir) else { return Ok(()) };
-
-    if !project.is_named_by_user && is_in_use(home, name)? {
-        return Err(ComposeError::NameInUse { name: name.clone(), owner: owner.to_owned() });
-    }
-    Ok(())
+    Ok(volume::check_claim(home, &claim(project))?)
 }
 
 /// Binds the project's name to its directory.
-pub(crate) fn claim_name(home: &Home, project: &Project) -> Result<(), ComposeError> {
-    let lock = home.lock()?;
-    check_name(home, project)?;
-    Ok(ProjectDirs::set(home, &lock, &project.name, &project.dir)?)
+pub(crate) fn claim_name(node: &LocalNode, project: &Project) -> Result<(), ComposeError> {
+    Ok(node.client().call(claim(project))?)
+}
+
+fn claim(project: &Project) -> ClaimProject {
+    ClaimProject { project: project.name.clone(), dir: project.dir.clone(), take_over: project.is_named_by_user }
 }
 
 /// Deletes the anonymous volumes of the `removed` workloads, and those of `declared` that the project created.
 pub(crate) fn remove_volumes(
-    home: &Home,
+    node: &LocalNode,
     project: &str,
     declared: &Volumes,
     removed: &[Workload],
@@ -65,29 +59,16 @@ pub(crate) fn remove_volumes(
     let mounts = removed.iter().flat_map(|workload| &workload.guest.mounts);
     let mounted: Vec<_> = mounts.filter_map(|mount| mount.volume.as_deref()).collect();
 
-    let owners = VolumeOwners::load(home)?;
+    let owners = VolumeOwners::load(node.home())?;
     for name in owners.of_project(project) {
         let is_deleted = match declared.values().find(|volume| volume.name == name) {
             Some(volume) => !volume.is_external,
             None => volume::is_anonymous(name) && mounted.contains(&name),
         };
-        if is_deleted && volume::remove(home, name)? {
+        if is_deleted && node.client().call(RemoveVolume { name: name.to_owned() })? {
             observer.report(Event::VolumeRemoved(name));
         }
     }
 
     Ok(())
-}
-
-/// Returns whether a project has workloads, volumes or callers.
-fn is_in_use(home: &Home, project: &str) -> Result<bool, StateError> {
-    let is_callee = |to: &Destination| matches!(to, Destination::Workload(to) if to.project(None) == Some(project));
-    for workload in records::list(home)? {
-        if workload.project.as_deref() == Some(project) || workload.grants.iter().any(|grant| is_callee(&grant.to)) {
-            return Ok(true);
-        }
-    }
-
-    let owners = VolumeOwners::load(home)?;
-    Ok(owners.of_project(project).next().is_some())
 }

@@ -99,7 +99,7 @@ impl ApprovedPlan<'_> {
         let blocking = ports::check(node, &services, &existing)?;
         check_before_stop(node, &project, &services, &existing)?;
 
-        ownership::claim_name(home, &project)?;
+        ownership::claim_name(node, &project)?;
         for workload in &blocking {
             node.stop(workload)?;
         }

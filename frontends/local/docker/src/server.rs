@@ -11,8 +11,7 @@ use nova_daemon::unix::UnixStream;
 use nova_images::store::{Image, normalize};
 use nova_local::client::{Client, Connection, StartPolicy};
 use nova_local::home::{Home, StateError};
-use nova_local::volume;
-use nova_local_api::{ErrorCode, Event, EventKind, Inspect, List, Watch, WorkloadInfo};
+use nova_local_api::{ErrorCode, Event, EventKind, Inspect, List, ReleaseVolumes, Watch, WorkloadInfo};
 use nova_local_client::LocalNode;
 use tokio::sync::oneshot;
 
@@ -220,7 +219,7 @@ impl Server {
 
         if kind == EventKind::Removed {
             self.forget(&container)?;
-            volume::release(&self.home, &self.project, Some(&name))?;
+            self.node.call(ReleaseVolumes { project: self.project.clone(), service: Some(name) })?;
         }
         Ok(())
     }

@@ -4,8 +4,9 @@
 //! nova --client--> node/api.sock --> daemon, with the agent --> supervisors and guests
 //! ```
 //!
-//! The daemon is the only writer of the workload records. Any of these processes can be killed: the daemon restarts the
-//! supervisors, and the next client restarts the daemon, which adopts the processes that it finds.
+//! This crate is the only writer of the workload records. Any of these processes can be killed: the daemon restarts the
+//! supervisors, and the next client restarts the daemon, which adopts the processes that it finds. While no
+//! daemon runs, [`serve_one`] makes the changes that need none.
 //!
 //! A supervisor's jail has the whole directory of each file that it uses, so they are kept apart:
 //!
@@ -23,11 +24,13 @@
 mod bundle;
 mod config;
 mod daemon;
-pub mod offline;
+mod offline;
 mod pki;
 mod ports;
 mod roots;
 mod session;
+mod storage;
 
 pub use self::daemon::{NodeError, run};
+pub use self::offline::serve_one;
 pub use self::session::hold_session;

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use nova_local::home::Home;
 use nova_local::profile::store::{self, Recording};
 use nova_local::profile::{image_name, image_of, short_id};
+use nova_local::records;
 use nova_local::shares::SharedPaths;
-use nova_local::{records, trash};
-use nova_local_api::{EndRecordings, Workload};
+use nova_local_api::{ApproveProfile, EndRecordings, RemoveProfile, RemoveRecordings, Workload};
 use nova_profile::{Change, ChangeKind, Profile, compare};
 use nova_proto::ids::ImageDigest;
 use nova_registry::PullPolicy;
@@ -110,29 +110,15 @@ fn approve(home: &Home, target: &str, yes: bool) -> anyhow::Result<()> {
         output::say(&format!("Approved. New runs of {name} are enforced."))?;
     }
 
-    for recording in selected {
-        if !pods.contains(&recording.pod_uid) {
-            trash::remove_tree(&recording.path)?;
-        }
-    }
-
-    Ok(())
+    let ids = selected.iter().map(|recording| recording.pod_uid.clone()).filter(|id| !pods.contains(id)).collect();
+    Ok(node::client(home).call(RemoveRecordings { ids })?)
 }
 
-/// Signs `profile` as the successor of `previous`, and applies it to the workloads that are already enforced.
-fn activate(home: &Home, previous: Option<&Profile>, mut profile: Profile) -> anyhow::Result<()> {
-    let lock = home.lock()?;
-    let is_current = store::active(home, &profile.image)?.as_ref() == previous;
-    ensure!(is_current, "the profile has changed meanwhile: run this command again");
-
-    // A running supervisor remembers the serials of removed profiles, and would take a lower one for a rollback.
-    profile.serial = profile.serial.max(output::now_ms());
-    store::save(home, &lock, &profile)?;
-    store::save_names(home, &lock, &profile.image)?;
-
-    for workload in users(home, &profile.image)?.iter().filter(|workload| is_enforced(workload)) {
-        store::install(home, &lock, &profile, workload)?;
-        output::note(&format!("To apply it to {0}, run its command again with `nova restart {0}`.", workload.name));
+/// Has the node sign `profile` as the successor of `previous`.
+fn activate(home: &Home, previous: Option<&Profile>, profile: Profile) -> anyhow::Result<()> {
+    let call = ApproveProfile { profile: Box::new(profile), replaces: previous.map(Profile::sha256) };
+    for name in node::client(home).call(call)? {
+        output::note(&format!("To apply it to {name}, run its command again with `nova restart {name}`."));
     }
 
     Ok(())
@@ -144,14 +130,10 @@ fn end_recordings(home: &Home, image: &ImageDigest) -> anyhow::Result<()> {
         node::client(home).call(EndRecordings { image: image.clone() })?;
     }
 
-    for workload in users(home, image)?.into_iter().filter(|workload| !is_enforced(workload)) {
+    for workload in users(home, image)?.into_iter().filter(|workload| !workload.is_enforced()) {
         output::note(&unenforced_warning(&workload));
     }
     Ok(())
-}
-
-fn is_enforced(workload: &Workload) -> bool {
-    workload.is_supervised && !workload.guest.record_syscalls
 }
 
 fn unenforced_warning(workload: &Workload) -> String {
@@ -167,7 +149,7 @@ fn list(home: &Home, json: bool) -> anyhow::Result<()> {
     let mut warnings = String::new();
     for image in store::images(home, &recordings)? {
         let active = store::active(home, &image)?;
-        let unenforced: Vec<_> = users(home, &image)?.into_iter().filter(|user| !is_enforced(user)).collect();
+        let unenforced: Vec<_> = users(home, &image)?.into_iter().filter(|user| !user.is_enforced()).collect();
         if active.is_some() {
             for user in &unenforced {
                 warnings += &output::wrap(&unenforced_warning(user));
@@ -223,29 +205,13 @@ fn show(home: &Home, target: &str, json: bool) -> anyhow::Result<()> {
     output::say(&(text + &describe(&additions(None, &profile))))
 }
 
-fn remove(home: &Home, target: &str, keeps_profile: bool) -> anyhow::Result<()> {
-    let _lock = home.lock()?;
+fn remove(home: &Home, target: &str, only_recordings: bool) -> anyhow::Result<()> {
     let recordings = Recording::all(home)?;
     let (image, _) = select(home, target, &recordings)?;
     let is_known = store::images(home, &recordings)?.contains(&image);
     ensure!(is_known, "{target} has no profile and no recording: see `nova profile ls`");
 
-    let needs_files = |user: &Workload| user.guest.record_syscalls || (user.is_supervised && !keeps_profile);
-    if let Some(Workload { name, .. }) = users(home, &image)?.into_iter().find(needs_files) {
-        bail!(
-            "cannot remove them while workload {name} is recorded or enforced: {}",
-            nova_local::hints::remove_first(&name)
-        );
-    }
-
-    for recording in of_image(&recordings, &image) {
-        trash::remove_tree(&recording.path)?;
-    }
-    if !keeps_profile {
-        trash::remove_tree(&store::profile_path(home, &image))?;
-    }
-
-    Ok(())
+    Ok(node::client(home).call(RemoveProfile { image, only_recordings })?)
 }
 
 /// Resolves a workload, which may have been removed since it was recorded, or an image. Also returns its recordings.
@@ -284,7 +250,7 @@ fn of_image<'a>(recordings: &'a [Recording], image: &ImageDigest) -> Vec<&'a Rec
 }
 
 fn users(home: &Home, image: &ImageDigest) -> anyhow::Result<Vec<Workload>> {
-    Ok(records::list(home)?.into_iter().filter(|it| it.guest.image.as_deref() == Some(image.as_str())).collect())
+    Ok(records::list(home)?.into_iter().filter(|it| it.has_image(image)).collect())
 }
 
 fn additions(active: Option<&Profile>, next: &Profile) -> Vec<Change> {
@@ -331,85 +297,4 @@ fn short_name(change: &Change) -> String {
 fn section(title: &str, lines: impl Iterator<Item = String>) -> String {
     let lines: String = lines.map(|line| format!("  {}\n", output::escape(&line))).collect();
     if lines.is_empty() { lines } else { format!("{title}:\n{lines}") }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::fs;
-
-    use nova_bundle::{KeyPair, VerifyKeys};
-    use serde_json::json;
-
-    use super::*;
-
-    fn digest(digit: &str) -> ImageDigest {
-        ImageDigest::new(format!("sha256:{}", digit.repeat(64))).unwrap()
-    }
-
-    fn new_home() -> (tempfile::TempDir, Home) {
-        let dir = tempfile::tempdir().unwrap();
-        let home = Home::at(dir.path()).unwrap();
-        ["node/policy", "node/recordings"].iter().for_each(|dir| fs::create_dir(home.join(dir)).unwrap());
-        let pair = KeyPair::es256().unwrap();
-        let mut keys = VerifyKeys::default();
-        keys.insert(nova_local::pod::KEY_ID, pair.algorithm, &pair.public_pem);
-        nova_local::home::write_private(&home.join("node/key.pem"), pair.private_pem.as_bytes()).unwrap();
-        fs::write(home.join("node/policy/keys.json"), keys.to_json()).unwrap();
-        (dir, home)
-    }
-
-    /// Writes the recording of a workload that has run `program`, followed by `tail`.
-    fn record(home: &Home, workload: &str, image: &ImageDigest, program: &str, tail: &str) {
-        let exec = json!({
-            "tenant": "local", "workload": workload, "image": image, "kind": "syscall", "reason": "recorded",
-            "arch": "x86_64", "number": 59, "program": program, "sha256": "7".repeat(64),
-        });
-        fs::write(home.join(format!("node/recordings/{workload}.jsonl")), format!("{exec}\n{tail}")).unwrap();
-    }
-
-    fn programs(home: &Home, image: &ImageDigest) -> Vec<String> {
-        store::active(home, image).unwrap().unwrap().nova.programs.into_iter().map(|program| program.path).collect()
-    }
-
-    #[test]
-    fn merges_only_selected_recordings() {
-        let (_dir, home) = new_home();
-        let image = digest("a");
-        record(&home, "first", &image, "/bin/one", "");
-        record(&home, "second", &image, "/bin/two", "");
-        record(&home, "other", &digest("b"), "/bin/three", "");
-        approve(&home, "first", true).unwrap();
-        assert_eq!(programs(&home, &image), ["/bin/one"]);
-
-        approve(&home, short_id(&image), true).unwrap();
-        assert_eq!(programs(&home, &image), ["/bin/one", "/bin/two"]);
-        assert_eq!(Vec::from_iter(Recording::all(&home).unwrap().into_iter().map(|it| it.workload)), ["other"]);
-    }
-
-    #[test]
-    fn damaged_profile_stops_image_from_running() {
-        let (_dir, home) = new_home();
-        let image = digest("a");
-        record(&home, "first", &image, "/bin/one", "");
-        approve(&home, "first", true).unwrap();
-        let path = store::profile_path(&home, &image);
-        fs::write(&path, fs::read_to_string(&path).unwrap().replace("/bin/one", "/bin/sh")).unwrap();
-        let mut workload = Workload { name: "web".into(), ..Workload::default() };
-        workload.guest.image = Some(image.to_string());
-        let error = nova_local::profile::prepare(&home, &home.lock().unwrap(), &mut workload).unwrap_err();
-        assert!(error.to_string().contains("nova profile rm"), "{error}");
-
-        remove(&home, short_id(&image), false).unwrap();
-        assert!(store::active(&home, &image).unwrap().is_none());
-    }
-
-    #[test]
-    fn notices_gaps_in_recordings() {
-        let (_dir, home) = new_home();
-        for (tail, is_incomplete) in [("{\"kind\":\"sys", false), ("{\"kind\":\"dropped\"}\n", true), ("{\"ki\n", true)]
-        {
-            record(&home, "first", &digest("a"), "/bin/one", tail);
-            assert_eq!(Recording::all(&home).unwrap()[0].is_incomplete, is_incomplete, "{tail}");
-        }
-    }
 }

@@ -10,7 +10,7 @@ use std::process::Child;
 use std::time::{Duration, Instant};
 
 use nova_agent::host::start_time;
-use nova_local_api::{Call, Error, ErrorCode, Event, Greeting, MAX_REQUEST_LEN, Request, Shutdown};
+use nova_local_api::{Call, Error, ErrorCode, Event, Greeting, MAX_REQUEST_LEN, Notes, Remove, Request, Shutdown};
 use nova_proto::admin::Response;
 use serde::de::DeserializeOwned;
 use zeroize::Zeroizing;
@@ -99,17 +99,35 @@ impl Client {
         Err(self.crash_loop())
     }
 
-    /// Makes a call, starting the node if necessary.
+    /// Makes a call, and starts the daemon if the call [needs it](Request::needs_daemon).
     ///
     /// # Errors
     /// Returns the node's error, `FailedPrecondition` if it has another version, or `Unavailable` if it cannot start.
     pub fn call<C: Call>(&self, call: C) -> Result<C::Output, Error> {
-        Ok(self.call_and_hold(call)?.output)
+        let request = call.into();
+        if request.needs_daemon() {
+            return Ok(self.send(&request, StartPolicy::Always)?.ok_or_else(not_running)?.output);
+        }
+
+        let line = encode(&request)?;
+        if let Ok(stream) = UnixStream::connect(self.home.api_socket())
+            && let Some(greeted) = self.read_greeting(stream)?
+            && let Some(reply) = self.exchange(greeted, &request, &line)?
+        {
+            return Ok(reply.output);
+        }
+        self.call_offline(&line)
+    }
+
+    /// Frees the space of a workload while the daemon cannot start on a full disk. The next daemon finishes the
+    /// removal.
+    pub fn remove_offline(&self, call: Remove) -> Result<Notes, Error> {
+        self.call_offline(&encode(&call.into())?)
     }
 
     /// Like [`Self::call`], and keeps the connection open.
     pub fn call_and_hold<C: Call>(&self, call: C) -> Result<Reply<C::Output>, Error> {
-        self.open(call, StartPolicy::Always)?.ok_or_else(|| unavailable("the node is not running"))
+        self.open(call, StartPolicy::Always)?.ok_or_else(not_running)
     }
 
     /// Like [`Self::call`], but returns `None` if the user has stopped the node.
@@ -119,25 +137,7 @@ impl Client {
 
     /// Makes a call, and repeats it if the daemon exits first. Returns `None` if `policy` leaves the node stopped.
     pub fn open<C: Call>(&self, call: C, policy: StartPolicy) -> Result<Option<Reply<C::Output>>, Error> {
-        let request = call.into();
-        let line = encode(&request)?;
-
-        let mut attempts = 0;
-        while attempts < MAX_ATTEMPTS {
-            if policy == StartPolicy::UnlessStopped && pid_file::is_stopped(&self.home) {
-                return Ok(None);
-            }
-
-            let start = Instant::now();
-            if let Some(reply) = self.attempt(&request, &line)? {
-                return Ok(Some(reply));
-            }
-
-            // A long wait can outlast any number of daemons.
-            attempts = if start.elapsed() > DAEMON_TIMEOUT { 0 } else { attempts + 1 };
-        }
-
-        Err(self.crash_loop())
+        self.send(&call.into(), policy)
     }
 
     /// Stops all workloads and the node, whatever its version, and waits until it has exited.
@@ -158,11 +158,44 @@ impl Client {
         Ok(exited.ok_or(TransportError::ExitTimeout { pid })?)
     }
 
+    fn send<T: DeserializeOwned>(&self, request: &Request, policy: StartPolicy) -> Result<Option<Reply<T>>, Error> {
+        let line = encode(request)?;
+
+        let mut attempts = 0;
+        while attempts < MAX_ATTEMPTS {
+            if policy == StartPolicy::UnlessStopped && pid_file::is_stopped(&self.home) {
+                return Ok(None);
+            }
+
+            let start = Instant::now();
+            if let Some(greeted) = self.connect()?
+                && let Some(reply) = self.exchange(greeted, request, &line)?
+            {
+                return Ok(Some(reply));
+            }
+
+            // A long wait can outlast any number of daemons.
+            attempts = if start.elapsed() > DAEMON_TIMEOUT { 0 } else { attempts + 1 };
+        }
+
+        Err(self.crash_loop())
+    }
+
+    fn call_offline<T: DeserializeOwned>(&self, line: &[u8]) -> Result<T, Error> {
+        let output = spawn::call(&self.home, line).map_err(TransportError::Spawn)?;
+        let response: Response<T, Error> =
+            serde_json::from_slice(&output).map_err(|cause| TransportError::InvalidMessage { cause })?;
+        response.into()
+    }
+
     /// Returns `None` if the connection is lost.
-    fn attempt<T: DeserializeOwned>(&self, request: &Request, line: &[u8]) -> Result<Option<Reply<T>>, Error> {
-        let Some(Reply { output: greeting, mut connection }) = self.connect()? else {
-            return Ok(None);
-        };
+    fn exchange<T: DeserializeOwned>(
+        &self,
+        greeted: Reply<Greeting>,
+        request: &Request,
+        line: &[u8],
+    ) -> Result<Option<Reply<T>>, Error> {
+        let Reply { output: greeting, mut connection } = greeted;
         if !matches!(request, Request::Shutdown(_)) {
             check_version(&greeting)?;
         }
@@ -170,7 +203,7 @@ impl Client {
         if connection.0.get_mut().write_all(line).is_err() {
             return Ok(None);
         }
-        if !waits_for_workload(request) && !connection.is_readable_within(QUIET_PERIOD) {
+        if request.needs_daemon() && !waits_for_workload(request) && !connection.is_readable_within(QUIET_PERIOD) {
             (self.on_delay)();
         }
 
@@ -191,12 +224,10 @@ impl Client {
             Err(_) => self.start_daemon(&mut child)?,
         };
 
-        if let Some(stream) = stream {
-            let mut connection = Connection(BufReader::new(stream));
-            self.wait_for_greeting(&mut connection)?;
-            if let Some(greeting) = connection.read()? {
-                return Ok(Some(Reply { output: greeting, connection }));
-            }
+        if let Some(stream) = stream
+            && let Some(greeted) = self.read_greeting(stream)?
+        {
+            return Ok(Some(greeted));
         }
 
         // A daemon that finds another one running exits successfully.
@@ -206,6 +237,15 @@ impl Client {
             return Err(TransportError::StartFailed { log: self.log_tail(log_start) });
         }
         Ok(None)
+    }
+
+    /// Returns `None` if the daemon exits first.
+    fn read_greeting(&self, stream: UnixStream) -> Result<Option<Reply<Greeting>>, TransportError> {
+        let mut connection = Connection(BufReader::new(stream));
+        self.wait_for_greeting(&mut connection)?;
+
+        let greeting = connection.read()?;
+        Ok(greeting.map(|output| Reply { output, connection }))
     }
 
     fn wait_for_greeting(&self, connection: &mut Connection) -> Result<(), TransportError> {
@@ -317,6 +357,10 @@ fn check_version(node: &Greeting) -> Result<(), Error> {
 fn waits_for_workload(request: &Request) -> bool {
     use Request::{Attach, OpenFiles, Remove, Restart, Shutdown, Stop, Wait};
     matches!(request, Attach(_) | OpenFiles(_) | Remove(_) | Restart(_) | Shutdown(_) | Stop(_) | Wait(_))
+}
+
+fn not_running() -> Error {
+    unavailable("the node is not running")
 }
 
 fn unavailable(cause: impl std::fmt::Display) -> Error {

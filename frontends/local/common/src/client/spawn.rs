@@ -1,10 +1,10 @@
-//! Starts the daemon in the background.
+//! Starts the daemon in the background, or a process that serves one call.
 
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 
 use crate::disk;
 use crate::home::{self, Home};
@@ -18,11 +18,13 @@ const INHERITED_VARIABLES: [&str; 6] =
 /// Runs its arguments once standard input closes, so that the daemon starts nothing outside its unit.
 const DELAY_SCRIPT: &str = r#"read -r _; exec "$@" < /dev/null"#;
 
-/// A failure to create the daemon's process.
+/// A failure to run a process of the node.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SpawnError {
     #[error("failed to start the node: {cause}")]
     Execute { cause: io::Error },
+    #[error("`nova node call` failed: {0}")]
+    Call(ExitStatus),
     #[error(transparent)]
     Network(#[from] NetworkError),
     #[error(transparent)]
@@ -51,6 +53,22 @@ pub(super) fn spawn(home: &Home) -> Result<Child, SpawnError> {
 
     drop(child.stdin.take());
     Ok(child)
+}
+
+/// Passes a request to `nova node call`, and returns its response. This needs no free space.
+pub(super) fn call(home: &Home, request: &[u8]) -> Result<Vec<u8>, SpawnError> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command.arg0("nova").args(["node", "call"]).env(home::VARIABLE, home.dir());
+    command.stdin(Stdio::piped()).stdout(Stdio::piped());
+
+    let mut child = command.spawn().map_err(|cause| SpawnError::Execute { cause })?;
+    if let Some(mut input) = child.stdin.take() {
+        // This fails if the process has exited, and its status then says more.
+        let _ = input.write_all(request);
+    }
+
+    let output = child.wait_with_output()?;
+    if output.status.success() { Ok(output.stdout) } else { Err(SpawnError::Call(output.status)) }
 }
 
 fn move_to_unit(home: &Home, pid: u32, log: &File) -> Result<(), UnitError> {

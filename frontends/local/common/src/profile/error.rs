@@ -17,6 +17,10 @@ pub enum ProfileError {
     Unusable { id: String, cause: Box<ProfileError> },
     #[error("it is for another image")]
     OtherImage,
+    #[error("the profile has changed meanwhile: run this command again")]
+    Superseded,
+    #[error("cannot remove them while workload {workload} is recorded or enforced: {remedy}")]
+    InUse { workload: String, remedy: String },
     #[error("the syscall supervisor is not responding: run `nova doctor`")]
     SupervisorUnavailable,
     #[error(

@@ -7,31 +7,23 @@
 //! | `profiles/names.json` | For each image name, the last ID that had a profile under it |
 //! | `node/syscall-inputs/profiles/<workload>.json` | A copy of it that is signed for one workload |
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 use std::{fs, io};
 
 use nova_audit::{Record, SyscallKind};
-use nova_bundle::{SigningKey, VerifyKeys};
+use nova_bundle::VerifyKeys;
 use nova_daemon::files::unless_missing;
-use nova_local_api::Workload;
 use nova_profile::{Profile, Proposal, ProposalOptions};
-use nova_proto::admin::syscalls::Request;
 use nova_proto::ids::{ImageDigest, WorkloadId};
 use serde_json::json;
 
 use super::error::ProfileError;
-use crate::home::{Home, StateError, StateLock, write_private};
-use crate::{admin, pod};
+use crate::home::{Home, StateError};
 
 /// Stands for the workload in the profile of an image.
 const ANY_WORKLOAD: &str = "any";
-const NAMES_FILE: &str = "profiles/names.json";
-const SUPERVISOR_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// The contents of [`NAMES_FILE`].
-type ProfiledNames = BTreeMap<String, ImageDigest>;
 
 /// The syscalls that one pod has made under `--record`.
 pub struct Recording {
@@ -126,54 +118,13 @@ fn read_verified(home: &Home, image: &ImageDigest) -> Result<Option<Profile>, Pr
     Ok(Some(profile))
 }
 
-pub fn save(home: &Home, _lock: &StateLock, profile: &Profile) -> Result<(), ProfileError> {
-    write_signed(home, &profile_path(home, &profile.image), profile)
-}
-
-/// Remembers that the current names of `image` have a profile, for [`predecessor`].
-pub fn save_names(home: &Home, lock: &StateLock, image: &ImageDigest) -> Result<(), StateError> {
-    let mut names: ProfiledNames = home.read_json(NAMES_FILE)?;
-    names.extend(names_of(home, image)?.map(|name| (name, image.clone())));
-    home.write_json(lock, NAMES_FILE, &names)
-}
-
-/// Returns an image that still has a profile, and that one of the names of `image` used to refer to.
-pub fn predecessor(home: &Home, image: &ImageDigest) -> Result<Option<ImageDigest>, ProfileError> {
-    let mut names: ProfiledNames = home.read_json(NAMES_FILE)?;
-    Ok(names_of(home, image)?.filter_map(|name| names.remove(&name)).find(|old| profile_path(home, old).exists()))
-}
-
-pub(crate) fn names_of(home: &Home, image: &ImageDigest) -> io::Result<impl Iterator<Item = String>> {
+/// Returns the names that refer to `image` in the image store.
+pub fn names_of(home: &Home, image: &ImageDigest) -> io::Result<impl Iterator<Item = String>> {
     Ok(home.images().names()?.into_iter().filter(move |(_, named)| named.id == *image).map(|(name, _)| name))
-}
-
-/// Gives the syscall supervisor a copy of `profile` for `workload`.
-pub fn install(home: &Home, _lock: &StateLock, profile: &Profile, workload: &Workload) -> Result<(), ProfileError> {
-    let profile = Profile { workload: WorkloadId::new(workload.name.as_str())?, ..profile.clone() };
-    write_signed(home, &installed_path(home, workload), &profile)
-}
-
-/// Makes the syscall supervisor read its files now. It may still be starting.
-pub fn reload(home: &Home) -> Result<(), ProfileError> {
-    let socket = admin::syscall_socket(home);
-    let response =
-        admin::wait_for(SUPERVISOR_TIMEOUT, || nova_daemon::admin::call::<bool>(&socket, &Request::Reload).ok());
-    response.map(drop).ok_or(ProfileError::SupervisorUnavailable)
 }
 
 pub fn profile_path(home: &Home, image: &ImageDigest) -> PathBuf {
     home.join("profiles").join(format!("{}.json", image.as_str().trim_start_matches("sha256:")))
-}
-
-pub(crate) fn installed_path(home: &Home, workload: &Workload) -> PathBuf {
-    home.join("node/syscall-inputs/profiles").join(format!("{}.json", workload.name))
-}
-
-fn write_signed(home: &Home, path: &Path, profile: &Profile) -> Result<(), ProfileError> {
-    let key = SigningKey::from_file(&home.join("node/key.pem"))?;
-    let signed = nova_profile::sign_without_approvals(profile, &key, pod::KEY_ID)?;
-    write_private(path, signed.as_bytes())?;
-    Ok(())
 }
 
 /// Lists the files of `dir` that have `extension`, with their names without it.

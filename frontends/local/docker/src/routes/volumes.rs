@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::response::Response;
 use bollard_stubs::models::{Volume, VolumeCreateRequest, VolumeListResponse, VolumeScopeEnum};
 use nova_local::volume::{self, VolumeOwners};
-use nova_local_api::Workload;
+use nova_local_api::{RemoveVolume, Workload};
 use nova_proto::spec::Runtime;
 
 use crate::error::{ApiError, FieldContext, Result};
@@ -121,7 +121,7 @@ pub(super) fn remove(server: Arc<Server>, request: Request) -> Result<Response> 
         return Err(ApiError::conflict(format!("volume is in use: remove the container {} first", user.record.name)));
     }
 
-    volume::remove(&server.home, &volume.storage_name).map_err(ApiError::conflict)?;
+    server.node.call(RemoveVolume { name: volume.storage_name.clone() })?;
     server.volumes.remove(&volume.name)?;
     Ok(http::no_content())
 }

@@ -7,17 +7,17 @@ use std::sync::Arc;
 use nova_daemon::error_chain::format_error_chain;
 use nova_linux::rlimit::hard_limit;
 use nova_local::grant::{self, join};
-use nova_local::home::{StateError, StateLock};
+use nova_local::home::StateError;
 use nova_local::host::file_limit::FileLimit;
 use nova_local::rules::{self, peers};
-use nova_local::shares::SharedPaths;
-use nova_local::{compat, hints, names, profile, records, secret, volume};
+use nova_local::{compat, hints, names, profile, secret, volume};
 use nova_local_api::{Create, Created, Error, ErrorCode, EventKind, Notes, POD_UID_BYTES, Workload};
 use nova_model::MaxConnectionsError;
 use nova_proto::spec::Runtime;
 
 use super::node::{Node, blocking, failed_precondition, internal, placement};
 use super::{grants, inputs, remove};
+use crate::storage::{StateLock, profiles, records, shares, volumes};
 use crate::{bundle, ports};
 
 /// A new workload is invalid.
@@ -152,7 +152,7 @@ fn save(
     placement(&workload)?;
     volume::check_sharing(home, &workload)?;
     bundle::check(&workload, &all)?;
-    profile::prepare(home, lock, &mut workload)?;
+    profiles::prepare(home, lock, &mut workload)?;
 
     all.push(&workload);
     let mut notes = describe_grants(&workload, &all);
@@ -187,12 +187,12 @@ fn check_unique(node: &Node, workload: &Workload, others: &[&Workload]) -> Resul
 fn register_mounts(node: &Node, lock: &StateLock, workload: &Workload) -> Result<Notes, StateError> {
     let home = &node.home;
     if workload.writable_shares().next().is_some() {
-        SharedPaths::load(home)?.add(home, lock, workload.writable_shares().map(PathBuf::from))?;
+        shares::add(home, lock, workload.writable_shares().map(PathBuf::from))?;
     }
 
     let mut volumes = workload.guest.mounts.iter().filter_map(|mount| mount.volume.as_deref());
     if workload.project.is_some() || volumes.any(|name| !volume::is_created_by(name, workload)) {
-        return volume::register(home, lock, workload);
+        return volumes::register(home, lock, workload);
     }
     Ok(Notes::new())
 }

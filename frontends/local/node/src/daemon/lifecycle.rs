@@ -8,7 +8,7 @@ use nix::sys::signal::Signal::SIGKILL;
 use nova_agent::console;
 use nova_agent::host::path_watch::PathWatch;
 use nova_agent::pods::Phase;
-use nova_local::{host, profile, trash, volume};
+use nova_local::{host, trash, volume};
 use nova_local_api::{
     Attach, Console, EndRecordings, Error, ErrorCode, List, Notes, Restart, Signal, Start, State, Stop, Wait,
     WaitCondition, Workload, WorkloadInfo, WorkloadStatus,
@@ -22,6 +22,7 @@ use super::entry::{Entry, Observation};
 use super::node::{Node, SUPERVISOR_TIMEOUT, blocking, failed_precondition, internal, invalid};
 use super::{remove, secrets, tracker};
 use crate::ports;
+use crate::storage::profiles;
 
 /// Linux's `SIGRTMAX`.
 const MAX_SIGNAL: u8 = 64;
@@ -157,10 +158,10 @@ async fn publish_and_place(node: &Arc<Node>, entry: &Arc<Entry>, wait_for_attach
 
 /// Applies a profile that was approved after the workload was created, and has the syscall supervisor load it.
 async fn apply_profile(node: &Node, entry: &Entry) -> Result<(), Error> {
-    if profile::may_change(&node.home, &entry.workload()) {
+    if profiles::may_change(&node.home, &entry.workload()) {
         let home = node.home.clone();
         let storage = entry.unless_stopped(node.lock_storage()).await??;
-        let updated = node.update(entry, move |workload, _| Ok(profile::enforce(&home, storage.state(), workload)?));
+        let updated = node.update(entry, move |workload, _| Ok(profiles::enforce(&home, storage.state(), workload)?));
         updated.await?;
     }
 
@@ -172,14 +173,14 @@ async fn apply_profile(node: &Node, entry: &Entry) -> Result<(), Error> {
 
 async fn reload_syscall_supervisor(node: &Node) -> Result<(), Error> {
     let home = node.home.clone();
-    blocking(move || Ok(profile::store::reload(&home)?)).await
+    blocking(move || Ok(profiles::reload(&home)?)).await
 }
 
 pub(super) async fn end_recordings(node: &Node, request: EndRecordings) -> Result<(), Error> {
     for entry in node.entries() {
         let workload = entry.workload();
         let is_recording = workload.guest.record_syscalls && workload.damage.is_none() && !workload.is_removed;
-        if is_recording && workload.guest.image.as_deref() == Some(request.image.as_str()) {
+        if is_recording && workload.has_image(&request.image) {
             node.update(&entry, approve_recording).await?;
         }
     }

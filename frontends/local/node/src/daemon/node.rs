@@ -10,16 +10,17 @@ use futures_util::future::join_all;
 use nova_agent::history::now_ms;
 use nova_agent::pods::PodStatus;
 use nova_agent::{Agent, Placement};
-use nova_local::home::{Home, StateLock};
-use nova_local::{names, pod, records};
-use nova_local_api::{Error, ErrorCode, Event, EventKind, Notes, Workload, WorkloadStatus};
+use nova_local::home::Home;
+use nova_local::{names, pod};
+use nova_local_api::{Error, ErrorCode, Event, EventKind, Notes, Request, Workload, WorkloadStatus};
 use nova_model::spec::Validator;
-use tokio::sync::{Notify, OwnedMutexGuard, broadcast, watch};
+use tokio::sync::{Notify, OwnedMutexGuard, Semaphore, broadcast, watch};
 
 use super::entry::Entry;
 use super::inputs::Snapshot;
 use super::publisher::Publisher;
 use crate::config::Allocation;
+use crate::storage::{self, StateLock, records};
 
 /// Time allowed for a workload's own supervisor to activate a bundle, on a heavily loaded host.
 pub(super) const SUPERVISOR_TIMEOUT: Duration = Duration::from_secs(120);
@@ -29,6 +30,8 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_EVENTS: usize = 4096;
 /// The number of removed workloads whose final status is kept for `Wait`.
 const MAX_TOMBSTONES: usize = 4096;
+/// Well below Tokio's 512 blocking threads, since the holder of the state lock needs one to finish.
+const MAX_STORAGE_CALLS: usize = 64;
 
 /// The local node.
 pub(super) struct Node {
@@ -44,8 +47,10 @@ pub(super) struct Node {
     /// Held while a record is validated against the others and written.
     pub(super) record_lock: tokio::sync::Mutex<()>,
     pub(super) is_stopping: watch::Sender<bool>,
-    /// Keeps the tasks that wait for [`Home::lock`] from occupying all blocking threads.
+    /// Keeps the tasks that wait for the [`StateLock`] from occupying all blocking threads.
     storage_queue: Arc<tokio::sync::Mutex<()>>,
+    /// Does the same for the calls that take that lock themselves.
+    storage_calls: Semaphore,
     /// Oldest first.
     entries: Mutex<Vec<Arc<Entry>>>,
     tombstones: Mutex<VecDeque<Tombstone>>,
@@ -81,6 +86,7 @@ impl Node {
             record_lock: tokio::sync::Mutex::default(),
             is_stopping: watch::Sender::new(false),
             storage_queue: Arc::default(),
+            storage_calls: Semaphore::new(MAX_STORAGE_CALLS),
             entries: Mutex::default(),
             tombstones: Mutex::default(),
         }
@@ -163,12 +169,19 @@ impl Node {
         }
     }
 
-    /// Excludes the commands that delete images, volumes and profiles. Take this before the record lock, so that a slow
-    /// command delays no revocation or kill.
+    /// Serves a call that only changes files.
+    pub(super) async fn change_storage(&self, request: Request) -> Result<serde_json::Value, Error> {
+        let _permit = self.storage_calls.acquire().await;
+        let home = self.home.clone();
+        blocking(move || storage::serve(&home, request)).await
+    }
+
+    /// Excludes the calls that delete images, volumes and profiles. Take this before the record lock, so that a slow
+    /// deletion delays no revocation or kill.
     pub(super) async fn lock_storage(&self) -> Result<StorageLock, Error> {
         let turn = Arc::clone(&self.storage_queue).lock_owned().await;
         let home = self.home.clone();
-        blocking(move || Ok(StorageLock { state: home.lock()?, _turn: turn })).await
+        blocking(move || Ok(StorageLock { state: StateLock::acquire(&home)?, _turn: turn })).await
     }
 
     /// Changes and saves a record. `change` runs on a blocking thread, and also receives all current records. Returns

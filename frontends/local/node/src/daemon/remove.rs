@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use nova_agent::pods::Phase;
-use nova_local::home::{StateError, StateLock};
-use nova_local::{admin, profile, records, trash, volume};
+use nova_local::home::StateError;
+use nova_local::{admin, trash, volume};
 use nova_local_api::{Error, Notes, Remove, State, Workload};
 use nova_local_repo::Workspace;
 
@@ -16,6 +16,7 @@ use super::entry::Entry;
 use super::node::{Node, blocking, failed_precondition};
 use super::{inputs, tracker};
 use crate::ports;
+use crate::storage::{StateLock, profiles, records};
 
 pub(super) async fn remove(node: &Arc<Node>, request: Remove) -> Result<Notes, Error> {
     if node.final_status(&request.id).is_some() {
@@ -206,7 +207,7 @@ fn delete_files(
 ) -> Result<Vec<PathBuf>, StateError> {
     let home = &node.home;
     inputs::remove(home, workload)?;
-    profile::release(home, lock, workload)?;
+    profiles::release(home, lock, workload)?;
 
     if workload.damage.is_some() {
         let entries = node.entries();

@@ -79,6 +79,16 @@ impl Connection {
             Request::Watch(call) => self.watch(node, &call).await,
             Request::OpenForward(call) => self.forward(node, call).await,
             Request::Shutdown(_) => self.shut_down(node).await,
+            Request::RemoveImage(_)
+            | Request::PruneImages(_)
+            | Request::ApproveProfile(_)
+            | Request::RemoveProfile(_)
+            | Request::RemoveRecordings(_)
+            | Request::CreateVolume(_)
+            | Request::RemoveVolume(_)
+            | Request::ReleaseVolumes(_)
+            | Request::ClaimProject(_)
+            | Request::DistrustPath(_) => self.respond(node.change_storage(request).await).await,
         }
     }
 
