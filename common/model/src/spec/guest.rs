@@ -41,7 +41,8 @@ pub(crate) static DEFAULT_GUEST: LazyLock<Map<String, Value>> = LazyLock::new(de
 /// Those of them that belong to [`ContainerOptions`].
 pub(crate) static DEFAULT_OPTIONS: LazyLock<Map<String, Value>> = LazyLock::new(default_fields::<ContainerOptions>);
 
-pub(super) fn launch(c: &mut Checker, spec: &GuestSpec, credentials: &BTreeSet<String>) -> Launch {
+/// Checks the section. With `runs_image`, it need not name its image yet.
+pub(super) fn launch(c: &mut Checker, spec: &GuestSpec, credentials: &BTreeSet<String>, runs_image: bool) -> Launch {
     let requested = spec.runtime.unwrap_or_default();
     if requested == Runtime::External {
         c.fail("runtime", format!("a pod cannot select the runtime {requested}"), "write one of: microvm, container");
@@ -58,9 +59,9 @@ pub(super) fn launch(c: &mut Checker, spec: &GuestSpec, credentials: &BTreeSet<S
         c.fail("identity_front", "identity_front is incompatible with nova-runtime", remedy);
     }
 
-    let min_mib = if spec.image.is_some() { MIN_CONTAINER_MEMORY_MIB } else { 64 };
+    let min_mib = if runs_image { MIN_CONTAINER_MEMORY_MIB } else { 64 };
     let memory_mib = spec.memory_mib.and_then(|mib| c.number("memory_mib", mib, min_mib..=1_048_576));
-    let image = spec.image.as_ref().map(|name| image(c, spec, name, memory_mib));
+    let image = if runs_image { Some(image(c, spec, memory_mib)) } else { None };
     if image.is_none() {
         reject_image_keys(c, spec);
     }
@@ -116,7 +117,7 @@ fn reject_image_keys(c: &mut Checker, spec: &GuestSpec) {
     }
 }
 
-fn image(c: &mut Checker, spec: &GuestSpec, name: &str, memory_limit_mib: Option<u32>) -> ImageLaunch {
+fn image(c: &mut Checker, spec: &GuestSpec, memory_limit_mib: Option<u32>) -> ImageLaunch {
     let mounts = c.list("mounts", &spec.mounts, MAX_MOUNTS, mount);
     let workdir = spec.workdir.as_ref().filter(|text| c.parse("workdir", text, "use /app", absolute_path).is_some());
     let healthcheck = spec.healthcheck.clone().unwrap_or_default();
@@ -125,8 +126,9 @@ fn image(c: &mut Checker, spec: &GuestSpec, name: &str, memory_limit_mib: Option
     settings::check(c, &spec.options);
     check_conflicts(c, spec);
 
+    let name = spec.image.as_ref().and_then(|name| c.parse("image", name, "use the name or ID of an image", word));
     ImageLaunch {
-        name: c.parse("image", name, "use the name or ID of an image", word).unwrap_or_default(),
+        name: name.unwrap_or_default(),
         entrypoint: spec.entrypoint.as_ref().map(|args| arguments(c, "entrypoint", args)),
         workdir: workdir.cloned(),
         user: spec.user.as_ref().and_then(|text| c.parse("user", text, "use USER or USER:GROUP", word)),

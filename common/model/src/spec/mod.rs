@@ -21,7 +21,7 @@ pub(crate) use self::guest::{DEFAULT_GUEST, DEFAULT_OPTIONS};
 pub(crate) use self::pod::check_label;
 pub use self::types::*;
 use crate::yaml::Position;
-use crate::{Backend, MAX_ENDPOINTS, Placement, WorkloadRef};
+use crate::{Backend, ImageLaunch, MAX_ENDPOINTS, Placement, WorkloadRef};
 
 /// Maximum number of socket policies per table.
 pub(crate) const MAX_POLICIES: usize = 10_000;
@@ -130,4 +130,21 @@ impl Validator {
             }
         }
     }
+}
+
+/// Validates the parts of a pod that describe a container, before the pod has an address or its image has an ID.
+///
+/// # Errors
+/// Returns all errors, with the paths that they have in a [`PodSpec`].
+pub fn validate_container(
+    spec: &GuestSpec,
+    ports: &[PortSpec],
+    credentials: &[String],
+) -> Result<ImageLaunch, SpecError> {
+    let mut checker = Checker::default();
+    port::ports(&mut checker, ports);
+
+    let credentials = pod::credentials(&mut checker, credentials);
+    let launch = checker.within(Segment::Key("guest"), |c| guest::launch(c, spec, &credentials, true));
+    checker.finish(launch.image)
 }

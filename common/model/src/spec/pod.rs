@@ -44,9 +44,7 @@ pub(super) fn placement(c: &mut Checker, spec: PodSpec, trust_domain: &str, posi
     let drain_timeout = spec.drain_timeout_ms.and_then(|ms| c.number("drain_timeout_ms", ms, DRAIN_TIMEOUT_RANGE_MS));
     let has_guest = backend.as_ref().is_none_or(Backend::has_guest);
     let dependencies = dependencies(c, &spec.dependencies, has_guest);
-    let credentials = BTreeSet::from_iter(c.list("credentials", &spec.credentials, MAX_CREDENTIALS, |c, name, _| {
-        c.parse("credentials", name, "use the name that rules reference", endpoint::parse_credential_name)
-    }));
+    let credentials = credentials(c, &spec.credentials);
     let limits = c.within(Segment::Key("limits"), |c| limits(c, &spec.limits));
 
     let image_digest = spec.image_digest.as_ref();
@@ -64,7 +62,10 @@ pub(super) fn placement(c: &mut Checker, spec: PodSpec, trust_domain: &str, posi
     let node = spec.node.as_ref().and_then(|text| c.parse("node", text, "use a name like node-1", parse_node_name));
     let boot_token = spec.boot_token.as_ref();
     let boot_token = boot_token.and_then(|text| c.parse("boot_token", text, "use 32 hex digits", parse_hex_token));
-    let launch = spec.guest.as_ref().map(|spec| c.within(Segment::Key("guest"), |c| launch(c, spec, &credentials)));
+    let launch = spec
+        .guest
+        .as_ref()
+        .map(|spec| c.within(Segment::Key("guest"), |c| launch(c, spec, &credentials, spec.image.is_some())));
     let is_external = launch.as_ref().is_some_and(|launch| launch.runtime == Runtime::External);
 
     // This needs the ports' original targets, so it must precede the redirection.
@@ -92,6 +93,12 @@ pub(super) fn placement(c: &mut Checker, spec: PodSpec, trust_domain: &str, posi
         real_addresses: false,
     };
     Some(Placement { endpoint, node, backend, boot_token, dedicated, launch, socket, position, spec })
+}
+
+pub(super) fn credentials(c: &mut Checker, names: &[String]) -> BTreeSet<String> {
+    BTreeSet::from_iter(c.list("credentials", names, MAX_CREDENTIALS, |c, name, _| {
+        c.parse("credentials", name, "use the name that rules reference", endpoint::parse_credential_name)
+    }))
 }
 
 fn probes(c: &mut Checker, texts: &[String]) -> Vec<Probe> {

@@ -12,7 +12,7 @@ use crate::storage::{
     ApproveProfile, ClaimProject, CreateVolume, DistrustPath, ImageRemoval, PruneImages, ReleaseVolumes, RemoveImage,
     RemoveProfile, RemoveRecordings, RemoveVolume,
 };
-use crate::{Grant, LabelSelector, NetworkMembership, Workload, WorkloadInfo, WorkloadStatus};
+use crate::{Grant, LabelSelector, NetworkMembership, Workload, WorkloadInfo, WorkloadSpec, WorkloadStatus};
 
 /// A request that has its own type of result.
 pub trait Call: Into<Request> {
@@ -106,8 +106,8 @@ pub type Notes = Vec<String>;
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Create {
-    /// The new record.
-    pub workload: Box<Workload>,
+    /// The new workload.
+    pub workload: Box<WorkloadSpec>,
     /// The value of each of its secrets, by credential name. Both ends use an allocator that wipes freed memory.
     #[serde(default)]
     pub secret_values: BTreeMap<String, String>,
@@ -117,6 +117,23 @@ pub struct Create {
     /// Whether the workload is removed if this connection closes before it has been started.
     #[serde(default)]
     pub is_provisional: bool,
+    /// Whether the node only checks the workload, and needs no `secret_values`. Without `guest.image`, as before a
+    /// pull, it checks only the spec and that it can enforce the limits.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+impl Create {
+    /// Creates a call without secrets or options.
+    pub fn new(workload: WorkloadSpec) -> Self {
+        Self {
+            workload: Box::new(workload),
+            secret_values: BTreeMap::new(),
+            ownership: None,
+            is_provisional: false,
+            dry_run: false,
+        }
+    }
 }
 
 /// The resources of a Compose project.
@@ -242,7 +259,7 @@ pub struct Remove {
     /// Whether to kill an active workload, instead of failing.
     #[serde(default)]
     pub force: bool,
-    /// Whether to delete its anonymous volumes. [`Workload::auto_remove`] implies this.
+    /// Whether to delete its anonymous volumes. [`WorkloadSpec::auto_remove`] implies this.
     #[serde(default)]
     pub volumes: bool,
     /// Whether to delete unfetched work in its repository, instead of failing.
@@ -266,7 +283,7 @@ pub struct AddGrants {
 pub struct RevokeGrants {
     /// The workload.
     pub id: String,
-    /// Some of [`Workload::grants`].
+    /// Some of [`WorkloadSpec::grants`].
     pub grants: Vec<Grant>,
     /// Whether to also end the calls that its networks allow it to make.
     #[serde(default)]
@@ -279,7 +296,7 @@ pub struct RevokeGrants {
 pub struct JoinNetworks {
     /// The workload.
     pub id: String,
-    /// New entries of [`Workload::networks`].
+    /// New entries of [`WorkloadSpec::networks`].
     pub networks: BTreeMap<String, NetworkMembership>,
 }
 

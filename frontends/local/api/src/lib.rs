@@ -11,17 +11,19 @@
 
 mod calls;
 mod grant;
+mod record;
+mod spec;
 mod status;
 mod storage;
-mod workload;
 
 use serde::{Deserialize, Serialize};
 
 pub use self::calls::*;
 pub use self::grant::*;
+pub use self::record::*;
+pub use self::spec::*;
 pub use self::status::*;
 pub use self::storage::*;
-pub use self::workload::*;
 
 /// Incremented with every incompatible change. [`Greeting`] and [`Shutdown`] never change, so that any client can
 /// recognize and stop any node.

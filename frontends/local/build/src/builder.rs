@@ -9,7 +9,7 @@ use nova_local::client::console::ConsoleSession;
 use nova_local::files::Files;
 use nova_local::home::Home;
 use nova_local::records;
-use nova_local_api::{Attach, Workload};
+use nova_local_api::{Attach, Workload, WorkloadSpec};
 use nova_local_client::{Draft, LifecycleError, LocalNode, Note, check_boot, create, emulation};
 use nova_model::spec::MountSpec;
 use nova_proto::container::{Message, Process, WindowSize};
@@ -39,9 +39,9 @@ pub(crate) struct Builder<'a> {
 }
 
 /// Returns a builder without grants and limits, for [`Draft::new`].
-pub fn builder_workload() -> Workload {
+pub fn builder_workload() -> WorkloadSpec {
     let configured = std::env::var(IMAGE_VARIABLE).ok().filter(|name| !name.is_empty());
-    Workload { image_name: configured.unwrap_or_else(|| DEFAULT_IMAGE.to_owned()), ..Workload::default() }
+    WorkloadSpec { image_name: configured.unwrap_or_else(|| DEFAULT_IMAGE.to_owned()), ..WorkloadSpec::default() }
 }
 
 /// Returns the name of the volume that holds the cache of `scope`.
@@ -160,7 +160,7 @@ fn receive(session: &mut ConsoleSession, log: &mut BuildLog<'_>) -> Result<Messa
     }
 }
 
-fn configure(workload: &mut Workload, volume: &str) {
+fn configure(workload: &mut WorkloadSpec, volume: &str) {
     workload.name = format!("build-{:.8}", workload.pod_uid);
     workload.image_name = builder_workload().image_name;
     workload.auto_remove = true;

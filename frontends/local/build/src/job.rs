@@ -10,7 +10,7 @@ use nova_images::store::Image;
 use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
 use nova_local::{records, secret};
-use nova_local_api::Workload;
+use nova_local_api::WorkloadSpec;
 use nova_local_client::{Draft, LocalNode};
 use oci_spec::image::Arch;
 
@@ -89,7 +89,9 @@ impl Build {
         let home = node.home();
         let mut hidden = self.hidden.clone();
         hidden.add(&draft);
-        hidden.files.extend(records::list(home)?.iter().flat_map(secret::files).map(PathBuf::from));
+        hidden
+            .files
+            .extend(records::list(home)?.iter().flat_map(|workload| secret::files(workload)).map(PathBuf::from));
         self.check_secrets(&hidden)?;
 
         let store = home.images();
@@ -191,7 +193,7 @@ impl Build {
     }
 
     /// Returns flags for `buildah build`. Each is one word, so no value can become another flag.
-    fn flags(&self, builder: &Workload) -> Vec<String> {
+    fn flags(&self, builder: &WorkloadSpec) -> Vec<String> {
         let spec = &self.spec;
         let mut flags = Vec::new();
         flags.extend(spec.args.iter().map(|(name, value)| format!("--build-arg={name}={value}")));

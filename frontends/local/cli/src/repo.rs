@@ -9,7 +9,7 @@ use indicatif::{ProgressBar, ProgressFinish};
 use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
 use nova_local::{records, secret};
-use nova_local_api::Workload;
+use nova_local_api::{Workload, WorkloadSpec};
 use nova_local_repo::{Fetched, FetchedRef, Origin, Workspace};
 use nova_model::spec::MountSpec;
 
@@ -39,7 +39,7 @@ pub(crate) struct FetchArgs {
 
 impl RepoArg {
     /// Finds the repository, and adds the mount and the working directory of its copy.
-    pub(crate) fn configure(&self, workload: &mut Workload, shared: &SharedPaths) -> anyhow::Result<Origin> {
+    pub(crate) fn configure(&self, workload: &mut WorkloadSpec, shared: &SharedPaths) -> anyhow::Result<Origin> {
         let origin = Origin::find(&self.path, shared).context("invalid --repo")?;
         let target = Path::new(&self.target);
 
@@ -66,7 +66,7 @@ pub(crate) fn copy(home: &Home, origin: &Origin, workload: &Workload) -> anyhow:
         with_spinner("Copying the repository", || nova_local_repo::copy(origin, &workspace, &workload.guest.mounts));
     node::print_notes(notes.with_context(|| format!("failed to copy {root}"))?);
 
-    for file in records::list(home)?.iter().flat_map(secret::files) {
+    for file in records::list(home)?.iter().flat_map(|workload| secret::files(workload)) {
         let is_copied = file.strip_prefix(&origin.root).is_ok_and(|path| workspace.contains(path));
         ensure!(!is_copied, "--repo would copy the secret in {}: move it out, or have Git ignore it", file.display());
     }

@@ -11,7 +11,7 @@ use nova_images::store::normalize;
 use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
 use nova_local::{compat, secret};
-use nova_local_api::{Destination, Scope, Workload};
+use nova_local_api::{Destination, Scope, WorkloadSpec};
 use nova_local_client::{Draft, LocalNode, check_host, emulation, exposure, network};
 use nova_proto::spec::{MountSpec, Runtime};
 use nova_registry::PullPolicy;
@@ -109,7 +109,7 @@ fn print_note(message: &str) {
 impl ServeArgs {
     /// Returns a workload that uses all of the flags, so that they get the checks and warnings of `nova run`.
     fn widest_workload(&self, node: &LocalNode) -> anyhow::Result<Draft> {
-        let mut workload = Workload { name: "each-container".to_owned(), ..Workload::default() };
+        let mut workload = WorkloadSpec { name: "each-container".to_owned(), ..WorkloadSpec::default() };
         workload.guest.runtime = self.isolation;
         self.limits().apply(&mut workload.guest);
 
@@ -181,7 +181,7 @@ fn access(Draft { workload, secrets, .. }: &Draft) -> anyhow::Result<Access> {
     Ok(access)
 }
 
-fn shares(workload: &Workload) -> anyhow::Result<Vec<Share>> {
+fn shares(workload: &WorkloadSpec) -> anyhow::Result<Vec<Share>> {
     let mut shares = Vec::new();
     for mount in &workload.guest.mounts {
         let Some(path) = mount.shared_path().map(Path::new) else { continue };

@@ -15,7 +15,7 @@ use nova_local::grant;
 use nova_local::home::Home;
 use nova_local_api::{
     AddGrants, Attach, Create, ErrorCode, EventKind, LabelSelector, Remove, Restart, RevokeGrants, Signal, Start,
-    State, Wait, WaitCondition, Watch, Workload,
+    State, Wait, WaitCondition, Watch, WorkloadSpec,
 };
 use nova_proto::spec::Runtime;
 use nova_testkit::oci::busybox;
@@ -32,10 +32,10 @@ fn run(host: &Host, flags: &str) -> String {
 }
 
 /// Starts the node, and returns a client and a workload that runs `script`.
-fn prepare(host: &Host, script: &str) -> (Client, Workload) {
+fn prepare(host: &Host, script: &str) -> (Client, WorkloadSpec) {
     host.nova(&format!("{} true", run(host, "--name seed")));
 
-    let mut workload = Workload { name: "job".into(), pod_uid: ID.into(), ..Workload::default() };
+    let mut workload = WorkloadSpec { name: "job".into(), pod_uid: ID.into(), ..WorkloadSpec::default() };
     workload.guest.image = host.workload("seed")["image_id"].as_str().map(str::to_owned);
     workload.guest.runtime = Some(Runtime::Container);
     workload.guest.command = ["sh", "-c", script].map(String::from).into();
@@ -43,8 +43,8 @@ fn prepare(host: &Host, script: &str) -> (Client, Workload) {
     (Client::new(&Home::at(host.nova_home()).unwrap(), || {}), workload)
 }
 
-fn create(workload: &Workload) -> Create {
-    Create { workload: Box::new(workload.clone()), secret_values: [].into(), ownership: None, is_provisional: false }
+fn create(workload: &WorkloadSpec) -> Create {
+    Create::new(workload.clone())
 }
 
 fn wait(client: &Client, until: WaitCondition) -> State {
@@ -71,7 +71,7 @@ fn second_record_shares_new_volume() {
     client.call(create(&workload)).unwrap();
     assert!(!directory.exists());
 
-    client.call(create(&Workload { name: "other".into(), pod_uid: "ba9876543210".into(), ..workload })).unwrap();
+    client.call(create(&WorkloadSpec { name: "other".into(), pod_uid: "ba9876543210".into(), ..workload })).unwrap();
     assert!(directory.is_dir());
 }
 
@@ -149,10 +149,10 @@ fn rejects_invalid_workloads() {
     let code = |call: Create| client.call(call).err().map(|error| error.code);
 
     let invalid = Some(ErrorCode::InvalidArgument);
-    assert_eq!(code(create(&Workload { name: "../key".into(), ..valid.clone() })), invalid);
-    assert_eq!(code(create(&Workload { pod_uid: "../node/keys".into(), ..valid.clone() })), invalid);
+    assert_eq!(code(create(&WorkloadSpec { name: "../key".into(), ..valid.clone() })), invalid);
+    assert_eq!(code(create(&WorkloadSpec { pod_uid: "../node/keys".into(), ..valid.clone() })), invalid);
     assert_eq!(code(Create { secret_values: [("../../key".into(), "x".into())].into(), ..create(&valid) }), invalid);
-    assert_eq!(code(create(&Workload { name: "seed".into(), ..valid.clone() })), Some(ErrorCode::AlreadyExists));
+    assert_eq!(code(create(&WorkloadSpec { name: "seed".into(), ..valid.clone() })), Some(ErrorCode::AlreadyExists));
     assert_eq!(code(create(&valid)), None);
 }
 
@@ -163,7 +163,7 @@ fn grants_and_revokes_at_once() {
     let (client, workload) = prepare(&host, "sleep 9999");
     let grant = grant::parse("http://api.example.com").unwrap();
     let is_allowed = || host.try_nova("exec job wget -qO- http://api.example.com/").code == Some(0);
-    client.call(create(&Workload { is_dedicated: true, ..workload })).unwrap();
+    client.call(create(&WorkloadSpec { is_dedicated: true, ..workload })).unwrap();
     host.nova("start job");
     assert!(!is_allowed());
 
@@ -235,7 +235,8 @@ fn serves_more_than_253_workloads() {
     let Some(host) = Host::enter(&serves_more_than_253_workloads) else { return };
     let (client, template) = prepare(&host, "true");
     for index in 0..260 {
-        let workload = Workload { name: format!("job-{index}"), pod_uid: format!("{index:012}"), ..template.clone() };
+        let workload =
+            WorkloadSpec { name: format!("job-{index}"), pod_uid: format!("{index:012}"), ..template.clone() };
         client.call(create(&workload)).unwrap();
     }
 
@@ -328,7 +329,7 @@ fn revoke_reports_hung_callee() {
     let (client, workload) = prepare(&host, "sleep 9999");
     let grant = grant::parse("db").unwrap();
     host.nova(&format!("{} sleep 9999", run(&host, "-d --name db --expose 80")));
-    client.call(create(&Workload { is_dedicated: true, grants: vec![grant.clone()], ..workload })).unwrap();
+    client.call(create(&WorkloadSpec { is_dedicated: true, grants: vec![grant.clone()], ..workload })).unwrap();
     host.nova("start job");
 
     send(&host.json("node status --json")["supervisors"][0]["pid"], signal::SIGSTOP);

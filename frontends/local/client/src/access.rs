@@ -4,7 +4,7 @@ use nova_local::grant::{self, GrantError};
 use nova_local::rules::{RuleError, check, plan};
 use nova_local::secret::SecretError;
 use nova_local::shares::SharedPaths;
-use nova_local_api::{Destination, Grant, Scheme, Secret, Workload};
+use nova_local_api::{Destination, Grant, Scheme, Secret, WorkloadSpec};
 
 use crate::grant::{AllowError, parse_allow};
 use crate::note::Note;
@@ -70,7 +70,7 @@ impl AccessRequest {
     /// Sets the grants, secrets and placeholder variables of a new workload, whose name and pod UID are set.
     pub fn configure(
         &self,
-        workload: &mut Workload,
+        workload: &mut WorkloadSpec,
         shared: &SharedPaths,
         on_note: &dyn Fn(Note<'_>),
     ) -> Result<SecretValues, AccessError> {
@@ -114,7 +114,7 @@ impl AccessRequest {
 }
 
 impl SettingNames {
-    fn new(workload: &Workload) -> Self {
+    fn new(workload: &WorkloadSpec) -> Self {
         match workload.project {
             Some(_) => Self { allow: "x-nova.allow", secret: "x-nova.secrets", env: "environment" },
             None => Self { allow: "--allow", secret: "--secret", env: "-e" },
@@ -128,7 +128,7 @@ fn is_external_url(grant: &Grant) -> bool {
 
 /// Adds the secrets of `preset` that the user has not replaced. They imply no grants.
 fn add_preset_secrets(
-    workload: &mut Workload,
+    workload: &mut WorkloadSpec,
     preset: &Preset,
     shared: &SharedPaths,
 ) -> Result<SecretValues, AccessError> {
@@ -145,7 +145,7 @@ fn add_preset_secrets(
 }
 
 fn add_secret(
-    workload: &mut Workload,
+    workload: &mut WorkloadSpec,
     secret: Secret,
     implies_grants: bool,
     on_note: &dyn Fn(Note<'_>),

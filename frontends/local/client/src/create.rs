@@ -11,7 +11,7 @@ use nova_local::home::StateError;
 use nova_local::host::{self, HostError, MicrovmTools};
 use nova_local::volume::{self, VolumeError};
 use nova_local::{compat, shares};
-use nova_local_api::{Create, Workload};
+use nova_local_api::{Create, Workload, WorkloadSpec};
 use nova_model::spec::MountSpec;
 use nova_proto::spec::Runtime;
 use nova_registry::PullError;
@@ -77,7 +77,7 @@ pub fn create(node: &LocalNode, draft: Draft) -> Result<NewWorkload, CreateError
         secret_values.insert(credential, str::from_utf8(&value)?.to_owned());
     }
 
-    let call = Create { workload: Box::new(workload), secret_values, ownership, is_provisional: true };
+    let call = Create { secret_values, ownership, is_provisional: true, ..Create::new(workload) };
     let Reply { output: created, connection } = node.client().call_and_hold(call)?;
 
     node.forward(created.notes);
@@ -87,7 +87,7 @@ pub fn create(node: &LocalNode, draft: Draft) -> Result<NewWorkload, CreateError
 }
 
 /// Fails if this host lacks the programs, the limits or the virtualization that the workload needs.
-pub fn check_host(node: &LocalNode, workload: &Workload) -> Result<(), CreateError> {
+pub fn check_host(node: &LocalNode, workload: &WorkloadSpec) -> Result<(), CreateError> {
     check_tools(workload)?;
     limits::check(node, workload)?;
     emulation::check(node, workload)?;
@@ -95,7 +95,7 @@ pub fn check_host(node: &LocalNode, workload: &Workload) -> Result<(), CreateErr
 }
 
 /// Fails if the host lacks a program that the workload needs.
-pub fn check_tools(workload: &Workload) -> Result<(), CreateError> {
+pub fn check_tools(workload: &WorkloadSpec) -> Result<(), CreateError> {
     if workload.runtime() != Runtime::Container {
         MicrovmTools::find().map_err(|cause| CreateError::NoMicrovms { cause })?;
         if workload.guest.mounts.iter().any(|mount| mount.workspace || mount.shared || mount.shared_path().is_some()) {
@@ -107,7 +107,7 @@ pub fn check_tools(workload: &Workload) -> Result<(), CreateError> {
 }
 
 /// Adds the image's `EXPOSE` ports and `VOLUME` mounts. A second call changes nothing.
-pub fn apply_image(node: &LocalNode, workload: &mut Workload, image: &Image) -> Result<(), CreateError> {
+pub fn apply_image(node: &LocalNode, workload: &mut WorkloadSpec, image: &Image) -> Result<(), CreateError> {
     node.forward(compat::apply_image(workload, image));
     validate(workload).map_err(|cause| CreateError::Image { image: workload.image_name.clone(), cause })
 }

@@ -7,7 +7,7 @@ use std::str::Utf8Error;
 use nova_local::compat::{self, CheckError, Refusal};
 use nova_local::shares::{ShareError, SharedPaths};
 use nova_local::volume;
-use nova_local_api::{Ownership, POD_UID_BYTES, Workload};
+use nova_local_api::{Ownership, POD_UID_BYTES, WorkloadSpec};
 use nova_proto::spec::Runtime;
 use nova_registry::PullPolicy;
 
@@ -23,7 +23,7 @@ pub const MIN_DISTINCT_SECRET_LEN: usize = 8;
 #[non_exhaustive]
 pub struct Draft {
     /// The workload, with its mounts resolved and its grants and secrets added.
-    pub workload: Workload,
+    pub workload: WorkloadSpec,
     /// The values of its secrets, in the same order.
     pub secrets: SecretValues,
     /// The project that will own its volumes.
@@ -37,8 +37,6 @@ pub struct Draft {
 /// Settings that do not make a valid workload.
 #[derive(Debug, thiserror::Error)]
 pub enum DraftError {
-    #[error("--rm conflicts with --restart: remove one of them")]
-    RemoveAndRestart,
     #[error("{0}")]
     Random(getrandom::Error),
     #[error(
@@ -66,15 +64,11 @@ impl Draft {
     /// Completes a workload from flags or from a Compose file: names it, resolves its mounts and adds its rules.
     pub fn new(
         node: &LocalNode,
-        mut workload: Workload,
+        mut workload: WorkloadSpec,
         access: &AccessRequest,
         shared: SharedPaths,
     ) -> Result<Self, DraftError> {
         workload.guest.restart.take_if(|policy| policy == "no");
-        let restarts = workload.guest.restart.is_some();
-        if workload.auto_remove && restarts {
-            return Err(DraftError::RemoveAndRestart);
-        }
 
         let mut id = [0; POD_UID_BYTES];
         getrandom::fill(&mut id).map_err(DraftError::Random)?;

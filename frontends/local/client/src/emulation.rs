@@ -5,7 +5,7 @@ use nova_agent::admin::client::ClientError;
 use nova_agent::guest::{KvmError, check_kvm};
 use nova_daemon::error_chain::format_error_chain;
 use nova_local::{admin, host};
-use nova_local_api::Workload;
+use nova_local_api::WorkloadSpec;
 use nova_proto::spec::Runtime;
 
 use crate::node::LocalNode;
@@ -38,7 +38,7 @@ pub fn is_allowed_by_env() -> bool {
 }
 
 /// Fails with the alternatives if the node would refuse to boot the workload, and warns if it would emulate it.
-pub fn check(node: &LocalNode, workload: &Workload) -> Result<(), EmulationError> {
+pub fn check(node: &LocalNode, workload: &WorkloadSpec) -> Result<(), EmulationError> {
     if workload.runtime() == Runtime::Container {
         return Ok(());
     }

@@ -9,7 +9,7 @@ use nix::unistd::geteuid;
 use nova_launcher::is_rootless;
 use nova_local::home::StateError;
 use nova_local::{records, secret};
-use nova_local_api::Workload;
+use nova_local_api::WorkloadSpec;
 use nova_proto::spec::Runtime;
 
 use crate::node::LocalNode;
@@ -19,7 +19,7 @@ use crate::note::Note;
 const MAX_ENTRIES: usize = 10_000;
 
 /// Warns about the secrets, sockets and setuid programs that the shares of `workload` expose.
-pub fn warn(node: &LocalNode, workload: &Workload) -> Result<(), StateError> {
+pub fn warn(node: &LocalNode, workload: &WorkloadSpec) -> Result<(), StateError> {
     let has_shares = workload.guest.mounts.iter().any(|mount| mount.host_path.is_some());
     if has_shares || secret::files(workload).next().is_some() {
         for other in records::list(node.home())? {
@@ -34,7 +34,7 @@ pub fn warn(node: &LocalNode, workload: &Workload) -> Result<(), StateError> {
     Ok(())
 }
 
-fn warn_about_secrets(node: &LocalNode, reader: &Workload, owner: &Workload) {
+fn warn_about_secrets(node: &LocalNode, reader: &WorkloadSpec, owner: &WorkloadSpec) {
     for file in secret::files(owner) {
         let mut shares = reader.guest.mounts.iter().filter_map(|mount| mount.host_path.as_ref());
         if shares.any(|share| file.starts_with(share)) {
@@ -44,7 +44,7 @@ fn warn_about_secrets(node: &LocalNode, reader: &Workload, owner: &Workload) {
 }
 
 /// Warns about the access to the host that a writable share gives a container, and would not give a microVM.
-fn warn_about_container(node: &LocalNode, workload: &Workload) {
+fn warn_about_container(node: &LocalNode, workload: &WorkloadSpec) {
     let name = &workload.name;
     let shares: Vec<&Path> = workload.writable_shares().collect();
 

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use nova_local::home::{Home, StateError};
 use nova_local::network::{NetworkSettings, Proxy};
-use nova_local_api::{Destination, Grant, HTTP_PORT, HTTPS_PORT, Workload};
+use nova_local_api::{Destination, Grant, HTTP_PORT, HTTPS_PORT, WorkloadSpec};
 
 use crate::node::LocalNode;
 use crate::note::Note;
@@ -27,7 +27,7 @@ pub struct InterfacesError(nix::Error);
 
 impl KnownProxies {
     /// Collects the proxies.
-    pub fn load(home: &Home, workload: Option<&Workload>) -> Result<Self, StateError> {
+    pub fn load(home: &Home, workload: Option<&WorkloadSpec>) -> Result<Self, StateError> {
         let names = APP_VARIABLES.into_iter().flat_map(|name| [name.to_owned(), name.to_ascii_lowercase()]);
         let mut proxies = Vec::from_iter(NetworkSettings::load(home)?.proxy);
         let is_in_use = !proxies.is_empty();
@@ -59,7 +59,7 @@ fn parse_any_scheme(url: &str) -> Option<Proxy> {
 }
 
 /// Warns about the proxy settings that will not work as the user expects for a new workload.
-pub fn warn(node: &LocalNode, workload: &Workload) -> Result<(), StateError> {
+pub fn warn(node: &LocalNode, workload: &WorkloadSpec) -> Result<(), StateError> {
     let active = NetworkSettings::load(node.home())?;
     match NetworkSettings::from_env().map(|wanted| wanted.difference(&active)) {
         Ok(None) => {}
@@ -75,7 +75,7 @@ pub fn warn(node: &LocalNode, workload: &Workload) -> Result<(), StateError> {
 }
 
 /// Returns a variable that sends the app's calls to a proxy that is not a workload.
-fn external_proxy_variable(workload: &Workload) -> Option<&str> {
+fn external_proxy_variable(workload: &WorkloadSpec) -> Option<&str> {
     for (name, url) in &workload.guest.env {
         let is_proxy = APP_VARIABLES.contains(&name.to_ascii_uppercase().as_str());
         if is_proxy && parse_any_scheme(url).is_some_and(|proxy| proxy.host.contains('.')) {
@@ -87,7 +87,7 @@ fn external_proxy_variable(workload: &Workload) -> Option<&str> {
 }
 
 /// Warns about the `grants` of `workload` that a proxy makes useless or dangerous.
-pub fn warn_about_grants(node: &LocalNode, workload: &Workload, grants: &[Grant]) -> Result<(), StateError> {
+pub fn warn_about_grants(node: &LocalNode, workload: &WorkloadSpec, grants: &[Grant]) -> Result<(), StateError> {
     let settings = NetworkSettings::load(node.home())?;
     let proxies = KnownProxies::load(node.home(), Some(workload))?;
 

@@ -8,7 +8,7 @@ use std::path::Path;
 use nova_daemon::files::parent_dir;
 use nova_local::grant::{self, GrantError};
 use nova_local::shares::{SharedPaths, read_text};
-use nova_local_api::{Grant, Workload};
+use nova_local_api::{Grant, WorkloadSpec};
 
 use crate::grant::{ParseGrantError, parse_ignored_host};
 
@@ -89,7 +89,7 @@ impl Preset {
     ///
     /// # Errors
     /// Also fails for a file that `workload`, an earlier one or the author of a checkout could have written.
-    pub fn load(name: &str, workload: &Workload, shared: &SharedPaths) -> Result<Self, PresetError> {
+    pub fn load(name: &str, workload: &WorkloadSpec, shared: &SharedPaths) -> Result<Self, PresetError> {
         if name.contains('/') {
             return Self::read(name, workload, shared)
                 .map_err(|cause| PresetError::File { name: name.to_owned(), cause: Box::new(cause) });
@@ -128,11 +128,11 @@ impl Preset {
     }
 
     /// Returns whether it has a secret that `workload` lacks. Secrets can be given only at creation.
-    pub fn adds_secret_to(&self, workload: &Workload) -> bool {
+    pub fn adds_secret_to(&self, workload: &WorkloadSpec) -> bool {
         self.secrets.iter().any(|flag| !crate::secret::is_replaced(flag, &workload.secrets))
     }
 
-    fn read(name: &str, workload: &Workload, shared: &SharedPaths) -> Result<Self, PresetError> {
+    fn read(name: &str, workload: &WorkloadSpec, shared: &SharedPaths) -> Result<Self, PresetError> {
         let real = shared.resolve(Path::new(name))?;
         let is_writable = shared.was_shared(&real) || workload.writable_shares().any(|share| real.starts_with(share));
         if is_writable {

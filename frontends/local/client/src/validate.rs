@@ -1,8 +1,7 @@
 //! Validates a workload, and names the flags or Compose keys that are wrong.
 
-use nova_local::pod;
-use nova_local_api::Workload;
-use nova_model::spec::{SpecError, Validator};
+use nova_local::pod::{self, InvalidSpecError};
+use nova_local_api::WorkloadSpec;
 
 /// Fields of a pod spec, each with the flag and the Compose key that set it.
 const FIELD_NAMES: &[(&[&str], &str, &str)] = &[
@@ -33,22 +32,22 @@ const FIELD_NAMES: &[(&[&str], &str, &str)] = &[
 #[derive(Debug, thiserror::Error)]
 #[error("{}", explain(.cause, *.is_service))]
 pub struct InvalidWorkloadError {
-    cause: SpecError,
+    cause: InvalidSpecError,
     is_service: bool,
 }
 
-/// Checks the workload as the node agent will, before the image is pulled.
-pub fn validate(workload: &Workload) -> Result<(), InvalidWorkloadError> {
-    let validated = Validator::new(pod::TRUST_DOMAIN).validate(pod::trial_pod(workload));
-    if let Err(error) = validated {
-        return Err(InvalidWorkloadError { cause: error, is_service: workload.project.is_some() });
+/// Checks the workload as the node will, before the image is pulled.
+pub fn validate(workload: &WorkloadSpec) -> Result<(), InvalidWorkloadError> {
+    match pod::check(workload) {
+        Ok(_) => Ok(()),
+        Err(cause) => Err(InvalidWorkloadError { cause, is_service: workload.project.is_some() }),
     }
-
-    Ok(())
 }
 
 /// Describes the validation errors of a workload in terms of its flags or Compose keys.
-fn explain(error: &SpecError, is_service: bool) -> String {
+fn explain(error: &InvalidSpecError, is_service: bool) -> String {
+    let InvalidSpecError::Container(error) = error else { return error.to_string() };
+
     let mut lines = Vec::new();
     for field in error.fields() {
         let Some((_, flag, key)) = FIELD_NAMES.iter().find(|(path, ..)| field.is_within(path)) else {

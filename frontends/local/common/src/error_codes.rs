@@ -6,6 +6,7 @@ use nova_local_api::{Error, ErrorCode};
 use crate::grant::GrantError;
 use crate::home::StateError;
 use crate::host::file_limit::FileLimitError;
+use crate::pod::InvalidSpecError;
 use crate::profile::ProfileError;
 use crate::rules::RuleError;
 use crate::secret::SecretError;
@@ -14,6 +15,12 @@ use crate::volume::VolumeError;
 impl From<StateError> for Error {
     fn from(error: StateError) -> Self {
         Self::new(ErrorCode::Internal, format_error_chain(&error))
+    }
+}
+
+impl From<InvalidSpecError> for Error {
+    fn from(error: InvalidSpecError) -> Self {
+        Self::new(ErrorCode::InvalidArgument, format_error_chain(&error))
     }
 }
 

@@ -3,10 +3,9 @@
 //! Each Compose project is a scope, and the workloads of `nova run` form one more. A short name never leaves the
 //! caller's scope, even while no workload there has it. The same holds for the name of a network.
 
-use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use nova_local_api::{Destination, Grant, Scheme, Scope, Workload, WorkloadRef};
+use nova_local_api::{Destination, Grant, Scheme, Scope, Workload, WorkloadRef, WorkloadSpec};
 use nova_model::host::{Host, HostError};
 use nova_proto::container::HOST_ALIAS;
 
@@ -112,33 +111,34 @@ pub fn parse_alias(text: &str) -> Result<String, AliasError> {
 }
 
 /// Returns whether a grant or a network lets `caller` call `callee`.
-pub fn calls(caller: &Workload, callee: &Workload) -> bool {
+pub fn calls(caller: &WorkloadSpec, callee: &WorkloadSpec) -> bool {
     caller.network_to(callee).is_some() || caller.grants.iter().any(|grant| is_grant_to(grant, caller, callee))
 }
 
 /// Returns whether `caller`'s `grant` is for `callee`.
-pub fn is_grant_to(grant: &Grant, caller: &Workload, callee: &Workload) -> bool {
+pub fn is_grant_to(grant: &Grant, caller: &WorkloadSpec, callee: &WorkloadSpec) -> bool {
     matches!(&grant.to, Destination::Workload(to) if refers_to(to, caller, callee))
 }
 
 /// Returns the workload that `caller` reaches under `host`, if it has a grant.
-pub fn resolve<'a>(host: &str, caller: &Workload, all: &'a [impl Borrow<Workload>]) -> Option<&'a Workload> {
-    let mut all = all.iter().map(Borrow::<Workload>::borrow);
+pub fn resolve<'a, W: AsRef<WorkloadSpec>>(host: &str, caller: &WorkloadSpec, all: &'a [W]) -> Option<&'a W> {
     match WorkloadRef::parse(host) {
         // The rule compiler gives this name to every workload.
-        Some(WorkloadRef { name, scope: Scope::Standalone }) => return all.find(|callee| callee.name == name),
-        Some(to) if to.scope != Scope::Own => return all.find(|callee| refers_to(&to, caller, callee)),
+        Some(WorkloadRef { name, scope: Scope::Standalone }) => {
+            return all.iter().find(|callee| callee.as_ref().name == name);
+        }
+        Some(to) if to.scope != Scope::Own => return all.iter().find(|callee| refers_to(&to, caller, callee.as_ref())),
         _ => {}
     }
 
-    let peers = || all.clone().filter(|peer| peer.project == caller.project);
+    let mut peers = all.iter().filter(|peer| peer.as_ref().project == caller.project);
     if let Some(linked) = caller.service.as_ref().and_then(|service| service.links.get(host)) {
-        return peers().find(|peer| peer.short_name() == linked);
+        return peers.find(|peer| peer.as_ref().short_name() == linked);
     }
 
     // A namesake on another network must not hide a workload that the caller can reach.
-    let claims = peers().filter_map(|peer| Some((claim(peer, host, caller)?, peer)));
-    let (_, callee) = claims.min_by_key(|(claim, peer)| (!is_near(caller, peer), *claim))?;
+    let claims = peers.filter_map(|peer| Some((claim(peer.as_ref(), host, caller)?, peer)));
+    let (_, callee) = claims.min_by_key(|(claim, peer)| (!is_near(caller, peer.as_ref()), *claim))?;
     Some(callee)
 }
 
@@ -151,7 +151,7 @@ enum NameClaim {
     WorkloadName,
 }
 
-fn claim(peer: &Workload, host: &str, caller: &Workload) -> Option<NameClaim> {
+fn claim(peer: &WorkloadSpec, host: &str, caller: &WorkloadSpec) -> Option<NameClaim> {
     if peer.short_name() == host {
         Some(NameClaim::ShortName)
     } else if peer.service.as_ref().is_some_and(|service| service.aliases.contains(host)) {
@@ -165,12 +165,12 @@ fn claim(peer: &Workload, host: &str, caller: &Workload) -> Option<NameClaim> {
     }
 }
 
-fn is_near(caller: &Workload, peer: &Workload) -> bool {
+fn is_near(caller: &WorkloadSpec, peer: &WorkloadSpec) -> bool {
     caller.name == peer.name || caller.shares_network(peer) || calls(caller, peer)
 }
 
 /// Returns the host names under which `caller` reaches `callee`, apart from the one that every workload has.
-pub fn aliases(caller: &Workload, callee: &Workload, all: &[impl Borrow<Workload>]) -> BTreeSet<String> {
+pub fn aliases(caller: &WorkloadSpec, callee: &WorkloadSpec, all: &[impl AsRef<WorkloadSpec>]) -> BTreeSet<String> {
     let mut names: BTreeSet<_> = own_names(callee).map(str::to_owned).collect();
     names.extend(caller.service.iter().flat_map(|service| service.links.keys()).cloned());
 
@@ -180,14 +180,14 @@ pub fn aliases(caller: &Workload, callee: &Workload, all: &[impl Borrow<Workload
         names.insert(qualified);
     }
 
-    names.retain(|name| resolve(name, caller, all).is_some_and(|found| found.name == callee.name));
+    names.retain(|name| resolve(name, caller, all).is_some_and(|found| found.as_ref().name == callee.name));
     names.retain(|name| !is_external(name, caller));
     names
 }
 
 /// Rewrites a grant to an alias within `caller`'s scope as a grant to the service itself. A name that a public host
 /// could have keeps meaning that host.
-pub fn canonical(grant: &Grant, caller: &Workload, all: &[Workload]) -> Grant {
+pub fn canonical(grant: &Grant, caller: &WorkloadSpec, all: &[impl AsRef<WorkloadSpec>]) -> Grant {
     match &grant.to {
         Destination::Host(host) if may_be_public(host) => grant.clone(),
         _ => prefer_workload(grant, caller, all),
@@ -195,7 +195,7 @@ pub fn canonical(grant: &Grant, caller: &Workload, all: &[Workload]) -> Grant {
 }
 
 /// Like [`canonical`], for any alias.
-pub fn prefer_workload(grant: &Grant, caller: &Workload, all: &[Workload]) -> Grant {
+pub fn prefer_workload(grant: &Grant, caller: &WorkloadSpec, all: &[impl AsRef<WorkloadSpec>]) -> Grant {
     let host = grant.to.to_string();
     let is_candidate = match &grant.to {
         Destination::Workload(to) => !matches!(to.scope, Scope::Project(_)),
@@ -206,7 +206,7 @@ pub fn prefer_workload(grant: &Grant, caller: &Workload, all: &[Workload]) -> Gr
         Destination::Range(_) => false,
     };
 
-    match resolve(&host, caller, all) {
+    match resolve(&host, caller, all).map(AsRef::as_ref) {
         Some(callee) if is_candidate && callee.project == caller.project => {
             let to = WorkloadRef { name: callee.short_name().to_owned(), scope: Scope::Own };
             Grant { to: Destination::Workload(to), ..grant.clone() }
@@ -216,18 +216,18 @@ pub fn prefer_workload(grant: &Grant, caller: &Workload, all: &[Workload]) -> Gr
 }
 
 /// Returns the names that `workload` claims within its scope.
-fn own_names(workload: &Workload) -> impl Iterator<Item = &str> {
+fn own_names(workload: &WorkloadSpec) -> impl Iterator<Item = &str> {
     let service_names = workload.service.iter().flat_map(|service| service.aliases.iter().chain([&service.name]));
     let network_aliases = workload.networks.values().flat_map(|membership| &membership.aliases);
     service_names.chain(network_aliases).chain([&workload.name]).map(String::as_str)
 }
 
-fn refers_to(to: &WorkloadRef, caller: &Workload, callee: &Workload) -> bool {
+fn refers_to(to: &WorkloadRef, caller: &WorkloadSpec, callee: &WorkloadSpec) -> bool {
     to.project(caller.project.as_deref()) == callee.project.as_deref() && to.name == callee.short_name()
 }
 
 /// Returns whether `caller` has a rule for an external host of this name, which no alias may divert.
-pub fn is_external(host: &str, caller: &Workload) -> bool {
+pub fn is_external(host: &str, caller: &WorkloadSpec) -> bool {
     let covers = |to: &Destination| to.includes(host) || (to.is_any_host() && may_be_public(host));
     caller.grants.iter().any(|grant| covers(&grant.to)) || receives_secret(host, caller)
 }
@@ -237,6 +237,6 @@ fn may_be_public(host: &str) -> bool {
 }
 
 /// Returns whether one of `caller`'s secrets is for `host`.
-pub fn receives_secret(host: &str, caller: &Workload) -> bool {
+pub fn receives_secret(host: &str, caller: &WorkloadSpec) -> bool {
     caller.secrets.iter().flat_map(|secret| &secret.hosts).any(|receiver| receiver == host)
 }

@@ -3,8 +3,11 @@
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
-use nova_local_api::{Forward, TENANT, Workload};
-use nova_model::spec::{HealthSpec, PodSpec, PortSpec};
+use nova_local_api::{ExposedPort, Forward, POD_UID_BYTES, TENANT, Workload, WorkloadSpec};
+use nova_model::spec::{HealthSpec, PodSpec, PortSpec, SpecError, validate_container};
+use nova_model::{ImageLaunch, MaxConnectionsError};
+
+use crate::{compat, grant, names};
 
 pub const NODE_ID: &str = "local";
 /// ID of the key that signs bundles and profiles.
@@ -12,6 +15,27 @@ pub const KEY_ID: &str = "local";
 pub const TRUST_DOMAIN: &str = "nova.local";
 /// The workloads' nominal addresses. They are never routed, but hide a real network with the same ones.
 pub const SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 77, 0, 0), 20);
+
+/// A workload's spec is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidSpecError {
+    #[error("invalid name {name:?}: {cause}")]
+    Name { name: String, cause: &'static str },
+    #[error("invalid pod UID: use {POD_UID_BYTES} random bytes in lower-case hexadecimal")]
+    PodUid,
+    #[error("--rm conflicts with --restart: remove one of them")]
+    RemoveAndRestart,
+    #[error("invalid max_connections: {0}")]
+    MaxConnections(MaxConnectionsError),
+    #[error("invalid name of a credential")]
+    CredentialName,
+    #[error(transparent)]
+    Setting(#[from] compat::CheckError),
+    #[error(transparent)]
+    Grant(#[from] grant::GrantError),
+    #[error(transparent)]
+    Container(#[from] SpecError),
+}
 
 /// Returns the DNS name in a workload's SVID.
 pub fn host_name(workload: &str) -> String {
@@ -25,16 +49,7 @@ pub fn address(host_number: u16) -> Ipv4Addr {
 
 /// Returns the pod that the agent runs for a workload.
 pub fn spec(workload: &Workload) -> PodSpec {
-    let port = |name, port: u16, mode: &str, protocol: &str| PortSpec {
-        name,
-        port: port.into(),
-        mode: mode.to_owned(),
-        protocol: Some(protocol.to_owned()),
-        // As under Docker, a port forwards whether or not the app listens on it.
-        health: Some(HealthSpec { disabled: true, ..HealthSpec::default() }),
-        ..PortSpec::default()
-    };
-    let exposed = workload.offered_ports().map(|exposed| port(exposed.name(), exposed.port, "mtls", &exposed.protocol));
+    let exposed = workload.offered_ports().map(|exposed| exposed_port(&exposed));
     // A published port listens on its host address, so its number only has to be unique.
     let numbers = (1..=u16::MAX).rev().filter(|number| !workload.offers(*number));
     let published = workload.named_published().zip(numbers).map(|((name, published), number)| PortSpec {
@@ -46,6 +61,7 @@ pub fn spec(workload: &Workload) -> PodSpec {
         target_port: Some(forwarded.target.into()),
         ..port(name, forwarded.number, "mtls", "tcp")
     });
+
     PodSpec {
         workload_id: workload.name.clone(),
         tenant: TENANT.to_owned(),
@@ -55,7 +71,7 @@ pub fn spec(workload: &Workload) -> PodSpec {
         limits: workload.max_connections.iter().map(|&limit| ("max_connections".to_owned(), limit.into())).collect(),
         // Docker signals the app without waiting for its connections.
         drain_timeout_ms: Some(0),
-        credentials: workload.secrets.iter().map(|secret| secret.credential.clone()).collect(),
+        credentials: credentials(workload),
         isolation: workload.is_dedicated.then(|| "dedicated".to_owned()),
         image_digest: workload.guest.image.clone().filter(|_| workload.is_supervised),
         guest: Some(workload.guest.clone()),
@@ -63,9 +79,57 @@ pub fn spec(workload: &Workload) -> PodSpec {
     }
 }
 
-/// Like [`spec`], for validating a workload that may not have its address, ports or image yet.
-pub fn trial_pod(workload: &Workload) -> PodSpec {
-    let mut trial = Workload { host_number: 1, published: Vec::new(), ..workload.clone() };
-    trial.guest.image = Some(format!("sha256:{:064}", 0));
-    spec(&trial)
+/// Makes the checks of a spec that depend neither on its image nor on the node, and returns its container. The node
+/// calls this for each new workload, and a client does to fail before a pull.
+pub fn check(workload: &WorkloadSpec) -> Result<ImageLaunch, InvalidSpecError> {
+    check_names(workload)?;
+    if workload.auto_remove && workload.guest.restart.is_some() {
+        return Err(InvalidSpecError::RemoveAndRestart);
+    }
+    if let Some(limit) = workload.max_connections {
+        nova_model::check_max_connections(limit).map_err(InvalidSpecError::MaxConnections)?;
+    }
+
+    compat::check(workload)?;
+    for grant in &workload.grants {
+        grant::validate(grant)?;
+    }
+
+    let ports = if workload.is_offline { Vec::new() } else { workload.exposed.iter().map(exposed_port).collect() };
+    Ok(validate_container(&workload.guest, &ports, &credentials(workload))?)
+}
+
+/// Checks the names that become paths.
+fn check_names(workload: &WorkloadSpec) -> Result<(), InvalidSpecError> {
+    names::parse(&workload.name).map_err(|cause| InvalidSpecError::Name { name: workload.name.clone(), cause })?;
+
+    let id = hex::decode(&workload.pod_uid).unwrap_or_default();
+    if id.len() != POD_UID_BYTES || hex::encode(id) != workload.pod_uid {
+        return Err(InvalidSpecError::PodUid);
+    }
+
+    if !workload.secrets.iter().all(|secret| nova_model::is_plain_name(&secret.credential)) {
+        return Err(InvalidSpecError::CredentialName);
+    }
+    Ok(())
+}
+
+fn credentials(workload: &WorkloadSpec) -> Vec<String> {
+    workload.secrets.iter().map(|secret| secret.credential.clone()).collect()
+}
+
+fn exposed_port(exposed: &ExposedPort) -> PortSpec {
+    port(exposed.name(), exposed.port, "mtls", &exposed.protocol)
+}
+
+fn port(name: String, number: u16, mode: &str, protocol: &str) -> PortSpec {
+    PortSpec {
+        name,
+        port: number.into(),
+        mode: mode.to_owned(),
+        protocol: Some(protocol.to_owned()),
+        // As under Docker, a port forwards whether or not the app listens on it.
+        health: Some(HealthSpec { disabled: true, ..HealthSpec::default() }),
+        ..PortSpec::default()
+    }
 }

@@ -7,7 +7,7 @@ use std::io::ErrorKind;
 use std::net::Ipv4Addr;
 use std::path::Path;
 
-use nova_local_api::Workload;
+use nova_local_api::{Workload, WorkloadSpec};
 
 use crate::grant::join;
 use crate::home::{Home, StateError};
@@ -62,17 +62,21 @@ fn parse(text: &[u8], pod_uid: &str) -> Result<Workload, serde_json::Error> {
 
 /// Rebuilds enough of a damaged record to list, stop and remove the workload.
 fn recover(home: &Home, pod_uid: &str, path: &Path, error: &serde_json::Error) -> Workload {
-    let mut workload = Workload { name: pod_uid.to_owned(), pod_uid: pod_uid.to_owned(), ..Workload::default() };
+    let mut workload = Workload::from(WorkloadSpec {
+        name: pod_uid.to_owned(),
+        pod_uid: pod_uid.to_owned(),
+        ..WorkloadSpec::default()
+    });
     if let Some(pod) = nova_agent::pods::stored_spec(&home.join("run"), pod_uid) {
         let address = pod.workload_ip.parse().unwrap_or(Ipv4Addr::UNSPECIFIED);
         let [.., high, low] = address.octets();
 
-        workload.name = pod.workload_id;
+        workload.spec.name = pod.workload_id;
         workload.host_number = u16::from_be_bytes([high, low]);
-        workload.guest = pod.guest.unwrap_or_default();
+        workload.spec.guest = pod.guest.unwrap_or_default();
         workload.is_supervised = pod.image_digest.is_some();
-        workload.is_dedicated = pod.isolation.is_some();
-        workload.max_connections = pod.limits.get("max_connections").and_then(serde_json::Value::as_u64);
+        workload.spec.is_dedicated = pod.isolation.is_some();
+        workload.spec.max_connections = pod.limits.get("max_connections").and_then(serde_json::Value::as_u64);
     }
 
     let path = path.display();

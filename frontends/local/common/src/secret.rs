@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use nova_local_api::{Secret, WatchedFile, Workload};
+use nova_local_api::{Secret, WatchedFile, WorkloadSpec};
 use zeroize::Zeroizing;
 
 use crate::home::{Home, StateError};
@@ -75,7 +75,7 @@ pub fn placeholder(secret: &Secret) -> String {
 }
 
 /// Makes Git answer a host's request for a password with the placeholder of that host's first secret.
-pub fn configure_git(workload: &mut Workload) {
+pub fn configure_git(workload: &mut WorkloadSpec) {
     let mut settings = Vec::new();
     for secret in workload.secrets.iter().filter(|secret| secret.headers.contains("authorization")) {
         let helper = format!("!f() {{ test $1 != get || echo password={}; }}; f", placeholder(secret));
@@ -94,7 +94,7 @@ pub fn configure_git(workload: &mut Workload) {
 }
 
 /// Checks that `workload` cannot write to the file of any secret, and that `others` cannot write to its own.
-pub fn check_files(workload: &Workload, others: &[&Workload]) -> Result<(), SecretError> {
+pub fn check_files(workload: &WorkloadSpec, others: &[&WorkloadSpec]) -> Result<(), SecretError> {
     for path in files(workload) {
         check_not_shared(path, &[workload])?;
         check_not_shared(path, others)?;
@@ -116,8 +116,8 @@ pub fn reopen(
     home: &Home,
     file: &WatchedFile,
     first_read: Option<&Path>,
-    owner: &Workload,
-    all: &[&Workload],
+    owner: &WorkloadSpec,
+    all: &[impl AsRef<WorkloadSpec>],
 ) -> Result<File, SecretError> {
     let shared = SharedPaths::load(home)?.with_work_dir(&file.work_dir).with_mounts(&owner.guest.mounts);
     let real = shared.resolve(&file.path)?;
@@ -132,13 +132,13 @@ pub fn reopen(
 }
 
 /// Returns the real paths from which the workload's secrets were first read.
-pub fn files(workload: &Workload) -> impl Iterator<Item = &Path> {
+pub fn files(workload: &WorkloadSpec) -> impl Iterator<Item = &Path> {
     workload.secrets.iter().filter_map(|secret| secret.file.as_deref())
 }
 
 /// A workload that can replace a secret can have requests sent with an attacker's key.
-fn check_not_shared(real: &Path, workloads: &[&Workload]) -> Result<(), SecretError> {
-    for workload in workloads {
+fn check_not_shared(real: &Path, workloads: &[impl AsRef<WorkloadSpec>]) -> Result<(), SecretError> {
+    for workload in workloads.iter().map(AsRef::as_ref) {
         if let Some(share) = workload.writable_shares().find(|share| real.starts_with(share)) {
             return Err(SecretError::Shared {
                 workload: workload.name.clone(),

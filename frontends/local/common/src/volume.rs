@@ -12,7 +12,7 @@ use std::path::{Component, Path, PathBuf};
 
 use nova_agent::guest::sharing_remedy;
 use nova_images::store::Image;
-use nova_local_api::{ClaimProject, Destination, Notes, Ownership, POD_UID_BYTES, Workload};
+use nova_local_api::{ClaimProject, Destination, Notes, Ownership, POD_UID_BYTES, Workload, WorkloadSpec};
 use nova_model::ValueError;
 use nova_model::spec::MountSpec;
 use nova_proto::spec::Runtime;
@@ -89,7 +89,7 @@ pub enum VolumeError {
 
 impl VolumeOwners {
     pub fn load(home: &Home) -> Result<Self, StateError> {
-        let mounts = records::with_storage(home)?.into_iter().flat_map(|workload| workload.guest.mounts);
+        let mounts = records::with_storage(home)?.into_iter().flat_map(|workload| workload.spec.guest.mounts);
         let existing = list(home)?.into_iter().map(|volume| volume.name);
         let mut recorded: BTreeMap<String, Owner> = home.read_json(RECORD)?;
 
@@ -125,7 +125,7 @@ impl VolumeOwners {
     }
 
     /// Returns the anonymous volumes of `workload`'s service, by target.
-    fn of_service(&self, workload: &Workload) -> BTreeMap<&Path, &str> {
+    fn of_service(&self, workload: &WorkloadSpec) -> BTreeMap<&Path, &str> {
         let mut volumes = BTreeMap::new();
         for (name, owner) in &self.0 {
             if let Some(Owner { project, mount: Some(mount) }) = owner
@@ -150,7 +150,7 @@ impl VolumeOwners {
     }
 
     /// Notes the owner of the volumes that a new workload will create. Returns warnings.
-    pub fn register(&mut self, workload: &Workload) -> Notes {
+    pub fn register(&mut self, workload: &WorkloadSpec) -> Notes {
         let mut notes = Notes::new();
         for (target, name) in self.of_service(workload) {
             if workload.guest.mounts.iter().all(|mount| mount.volume.as_deref() != Some(name)) {
@@ -199,7 +199,7 @@ pub fn exists(home: &Home, name: &str) -> Result<bool, StateError> {
 }
 
 /// Fails, with a remedy, if the workload needs one of its volumes as a directory, but that exists as a disk.
-pub fn check_sharing(home: &Home, workload: &Workload) -> Result<(), VolumeError> {
+pub fn check_sharing(home: &Home, workload: &WorkloadSpec) -> Result<(), VolumeError> {
     let is_container = workload.runtime() == Runtime::Container;
     let mounts = workload.guest.mounts.iter().filter(|mount| mount.shared || is_container);
 
@@ -223,18 +223,18 @@ pub fn is_disk(home: &Home, name: &str) -> bool {
 }
 
 /// Returns the mounts of the volume `name` in `workload`.
-pub fn mounts_of<'a>(workload: &'a Workload, name: &'a str) -> impl Iterator<Item = &'a MountSpec> {
+pub fn mounts_of<'a>(workload: &'a WorkloadSpec, name: &'a str) -> impl Iterator<Item = &'a MountSpec> {
     workload.guest.mounts.iter().filter(move |mount| mount.volume.as_deref() == Some(name))
 }
 
 /// Returns the disks and directories of a workload's volumes.
-pub fn paths(home: &Home, workload: &Workload) -> Vec<PathBuf> {
+pub fn paths(home: &Home, workload: &WorkloadSpec) -> Vec<PathBuf> {
     let volumes = list(home).unwrap_or_default().into_iter();
     volumes.filter(|volume| volume.used_by.contains(&workload.name)).map(|volume| volume.path).collect()
 }
 
 /// Returns the name of a new volume for `-v TARGET` or an image's `VOLUME`.
-pub fn anonymous_name(workload: &Workload, index: usize) -> String {
+pub fn anonymous_name(workload: &WorkloadSpec, index: usize) -> String {
     format!("{ANONYMOUS_PREFIX}{}-{index}", workload.pod_uid)
 }
 
@@ -243,7 +243,7 @@ pub fn is_anonymous(name: &str) -> bool {
 }
 
 /// Returns whether `name` is one of the anonymous volumes that were named for `workload`.
-pub fn is_created_by(name: &str, workload: &Workload) -> bool {
+pub fn is_created_by(name: &str, workload: &WorkloadSpec) -> bool {
     creator(name) == Some(workload.pod_uid.as_str())
 }
 
@@ -255,7 +255,7 @@ fn creator(name: &str) -> Option<&str> {
 }
 
 /// Adds an anonymous volume for each `VOLUME` of the image that has no mount.
-pub fn add_image_volumes(workload: &mut Workload, image: &Image) {
+pub fn add_image_volumes(workload: &mut WorkloadSpec, image: &Image) {
     for declared in &image.config.volumes {
         let target = normalize(declared);
         let is_reserved = target.parent().is_none() || KERNEL_DIRS.iter().any(|dir| target.starts_with(dir));
@@ -309,7 +309,7 @@ fn is_in_use(home: &Home, project: &str) -> Result<bool, StateError> {
 }
 
 /// Checks the ownership, and gives `workload` the anonymous volumes of its predecessor.
-pub fn apply_ownership(home: &Home, ownership: &Ownership, workload: &mut Workload) -> Result<(), VolumeError> {
+pub fn apply_ownership(home: &Home, ownership: &Ownership, workload: &mut WorkloadSpec) -> Result<(), VolumeError> {
     let Ownership { project, dir, volumes } = ownership;
     let is_ours = ProjectDirs::load(home)?.get(project) == Some(dir);
     if !is_ours {
@@ -328,7 +328,7 @@ pub fn apply_ownership(home: &Home, ownership: &Ownership, workload: &mut Worklo
 ///
 /// # Errors
 /// Fails if a container would inherit a microVM's disk.
-pub fn inherit(home: &Home, owners: &VolumeOwners, workload: &mut Workload) -> Result<(), VolumeError> {
+pub fn inherit(home: &Home, owners: &VolumeOwners, workload: &mut WorkloadSpec) -> Result<(), VolumeError> {
     let earlier = owners.of_service(workload);
     let is_container = workload.runtime() == Runtime::Container;
     for mount in &mut workload.guest.mounts {
@@ -346,7 +346,7 @@ pub fn inherit(home: &Home, owners: &VolumeOwners, workload: &mut Workload) -> R
 }
 
 /// Returns the paths of a workload's anonymous volumes that no other workload mounts.
-pub fn anonymous_paths(home: &Home, workload: &Workload) -> Result<Vec<PathBuf>, StateError> {
+pub fn anonymous_paths(home: &Home, workload: &WorkloadSpec) -> Result<Vec<PathBuf>, StateError> {
     let mut paths = Vec::new();
     let mut mounted = workload.guest.mounts.iter().filter_map(|mount| mount.volume.as_deref());
     if workload.project.is_none() && !mounted.any(is_anonymous) {

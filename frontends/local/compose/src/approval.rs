@@ -9,7 +9,7 @@ use std::time::SystemTime;
 
 use nova_daemon::terminal::escape;
 use nova_local::home::{Home, StateError, write_private};
-use nova_local_api::{Destination, Grant, Scope, Workload};
+use nova_local_api::{Destination, Grant, Scope, WorkloadSpec};
 use nova_local_client::secret;
 use nova_proto::spec::Runtime;
 use nova_registry::NameError;
@@ -219,7 +219,7 @@ fn build_access(PlannedBuild { build, builder, context, dockerfile }: &PlannedBu
     Ok(access)
 }
 
-fn grant_access(grant: &Grant, workload: &Workload) -> Access {
+fn grant_access(grant: &Grant, workload: &WorkloadSpec) -> Access {
     // A secret keeps the app's own credentials out of a grant, so deleting it makes that another grant.
     let has_secret = workload.secrets.iter().any(|secret| secret.is_for(&grant.to) && !secret.allows_app_credentials);
     let note = if has_secret { " (has a secret)" } else { "" };

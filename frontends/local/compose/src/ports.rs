@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 
-use nova_local_api::Workload;
+use nova_local_api::{Workload, WorkloadSpec};
 use nova_local_client::LocalNode;
 
 use crate::error::ComposeError;
@@ -96,7 +96,7 @@ fn holders<'a>(running: &[&'a Workload], address: SocketAddr) -> Vec<&'a Workloa
     running.iter().copied().filter(|workload| addresses(workload).any(|held| overlaps(held, address))).collect()
 }
 
-fn addresses(workload: &Workload) -> impl Iterator<Item = SocketAddr> {
+fn addresses(workload: &WorkloadSpec) -> impl Iterator<Item = SocketAddr> {
     workload.published.iter().map(|port| port.listen)
 }
 

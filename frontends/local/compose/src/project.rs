@@ -7,7 +7,7 @@ use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
 use nova_local::volume::VolumeOwners;
 use nova_local::{names, records};
-use nova_local_api::{Ownership, Workload};
+use nova_local_api::{Ownership, Workload, WorkloadSpec};
 use nova_local_client::{AccessRequest, Draft, LocalNode, validate};
 use nova_proto::spec::Runtime;
 use nova_registry::PullPolicy;
@@ -246,13 +246,13 @@ impl Project {
     fn name_workloads(&self, existing: &[Workload], services: &[Service]) -> Result<Vec<Workload>, ProjectError> {
         let mut all = existing.to_vec();
         for Service { naming, settings, .. } in services {
-            all.push(Workload {
+            all.push(Workload::from(WorkloadSpec {
                 name: naming.workload_name(&self.name, &all)?,
                 project: Some(self.name.clone()),
                 service: Some(naming.names.clone()),
                 networks: settings.networks.clone(),
-                ..Workload::default()
-            });
+                ..WorkloadSpec::default()
+            }));
         }
 
         Ok(all.split_off(existing.len()))
@@ -319,7 +319,7 @@ fn default_name(document: &Document, files: &[Yaml], dir: &Path) -> Result<Strin
 }
 
 /// Returns the names by which a service reaches itself. The first is its host name.
-fn hostnames(service: &Service, workload: &Workload, named: &[Workload]) -> Vec<String> {
+fn hostnames(service: &Service, workload: &WorkloadSpec, named: &[Workload]) -> Vec<String> {
     let mut hostnames = service.naming.hostnames();
     for alias in workload.networks.values().flat_map(|membership| &membership.aliases) {
         let is_taken = names::is_external(alias, workload) || names::resolve(alias, workload, named).is_some();
@@ -332,7 +332,7 @@ fn hostnames(service: &Service, workload: &Workload, named: &[Workload]) -> Vec<
 
 fn find_peers(plan: &mut [PlannedService], mut all: Vec<Workload>) {
     all.retain(|workload| !plan.iter().any(|planned| planned.owns(workload)));
-    all.extend(plan.iter().map(|planned| planned.draft.workload.clone()));
+    all.extend(plan.iter().map(|planned| planned.draft.workload.clone().into()));
 
     for PlannedService { draft, peers, .. } in plan {
         for other in &all {

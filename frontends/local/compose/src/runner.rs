@@ -148,7 +148,8 @@ impl<'a> Runner<'a> {
             self.wait_for(key, Condition::Healthy)?;
         }
 
-        for RunningService { workload: workload @ Workload { name, .. }, earlier_restarts, .. } in &self.services {
+        for RunningService { workload, earlier_restarts, .. } in &self.services {
+            let name = &workload.name;
             let status = self.checked_status(workload)?;
             if status.is_oom_killed {
                 return Err(RunError::OutOfMemory(OutOfMemoryError::new(workload)));

@@ -2,7 +2,7 @@
 
 use nova_local::home::{Home, StateError};
 use nova_local::volume;
-use nova_local_api::Workload;
+use nova_local_api::WorkloadSpec;
 
 use crate::service::mounts::{VolumeSource, has_same_target};
 use crate::service::{Condition, Service};
@@ -25,7 +25,7 @@ pub(crate) fn copy_declared(services: &mut [Service]) {
 }
 
 /// Adds the anonymous volumes of `lender`, which have their final names only once it has been created.
-pub(crate) fn copy_anonymous(workload: &mut Workload, source: &VolumeSource, lender: &Workload) {
+pub(crate) fn copy_anonymous(workload: &mut WorkloadSpec, source: &VolumeSource, lender: &WorkloadSpec) {
     let mounts = &mut workload.guest.mounts;
     for mount in lender.guest.mounts.iter().filter(|mount| mount.volume.as_deref().is_some_and(volume::is_anonymous)) {
         match mounts.iter_mut().find(|own| has_same_target(own, mount)) {

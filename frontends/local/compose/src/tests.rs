@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use nova_local::home::Home;
-use nova_local_api::Workload;
+use nova_local_api::WorkloadSpec;
 use nova_local_client::{Callbacks, LocalNode};
 use nova_model::spec::HealthcheckSpec;
 use nova_proto::spec::Runtime;
@@ -34,7 +34,7 @@ fn project(yaml: &str) -> Project {
     Project::new(Document::new(variables(), Default::default()), files, None, "My.Shop".as_ref()).unwrap()
 }
 
-fn workloads(yaml: &str) -> Vec<Workload> {
+fn workloads(yaml: &str) -> Vec<WorkloadSpec> {
     plan(&project(yaml), &[]).unwrap().into_iter().map(|planned| planned.draft.workload).collect()
 }
 
@@ -300,7 +300,7 @@ services:
   gone: !reset {}",
     );
 
-    let [Workload { guest, exposed, .. }] = &all[..] else { panic!("`gone` remains") };
+    let [WorkloadSpec { guest, exposed, .. }] = &all[..] else { panic!("`gone` remains") };
     assert_eq!(json!([guest.command, guest.env, guest.user]), json!([["b"], {"A": "1", "B": "2"}, null]));
     assert_eq!(Vec::from_iter(exposed.iter().map(|exposed| exposed.port)), [2, 4, 3]);
     assert_eq!(Vec::from_iter(guest.mounts.iter().flat_map(|mount| &mount.host_path)), ["/b"]);
@@ -366,7 +366,7 @@ fn applies_deploy() {
            b: { image: i, deploy: { replicas: 0 } }",
     );
 
-    let [Workload { guest, .. }] = &all[..] else { panic!("b is started") };
+    let [WorkloadSpec { guest, .. }] = &all[..] else { panic!("b is started") };
     assert_eq!(json!([guest.memory_mib, guest.options.millicpus, guest.restart]), json!([64, 250, "on-failure:3"]));
 }
 
@@ -507,7 +507,7 @@ fn short_name_stays_in_project() {
     let own = workload("services: { db: { image: i, expose: [80] } }");
     let foreign = workload("{ name: local, services: { db: { image: i, container_name: db, expose: [80] } } }");
 
-    let rules = json!(nova_local::rules::export(&[web.clone(), own]).rules).to_string();
+    let rules = json!(nova_local::rules::export(&[web.clone().into(), own.into()]).rules).to_string();
     assert!(rules.contains(r#""workload":"myshop-db""#), "{rules}");
-    assert!(nova_local::rules::export(&[web, foreign]).rules.is_empty());
+    assert!(nova_local::rules::export(&[web.into(), foreign.into()]).rules.is_empty());
 }

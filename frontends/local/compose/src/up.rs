@@ -5,7 +5,7 @@ use nova_images::store::Image;
 use nova_local::home::Home;
 use nova_local::rules::{self, peers};
 use nova_local::{compat, names, records, secret, volume};
-use nova_local_api::Workload;
+use nova_local_api::{Workload, WorkloadSpec};
 use nova_local_client::{LocalNode, check_tools, create_host_paths, emulation, limits};
 use sha2::{Digest, Sha256};
 
@@ -137,7 +137,8 @@ fn check_before_pull(node: &LocalNode, project: &Project, plan: &[PlannedService
     }
     ports::check(node, plan, &existing)?;
 
-    let mut others: Vec<_> = existing.iter().filter(|it| !plan.iter().any(|planned| planned.owns(it))).collect();
+    let unaffected = existing.iter().filter(|it| !plan.iter().any(|planned| planned.owns(it)));
+    let mut others: Vec<_> = unaffected.map(|workload| &workload.spec).collect();
     for workload in plan.iter().map(|planned| &planned.draft.workload) {
         limits::check(node, workload)?;
         volume::check_sharing(node.home(), workload)?;
@@ -164,9 +165,9 @@ fn check_before_stop(
     plan: &[PlannedService],
     existing: &[Workload],
 ) -> Result<(), ComposeError> {
-    let workloads: Vec<_> = plan.iter().map(|planned| &planned.draft.workload).collect();
+    let workloads: Vec<_> = plan.iter().map(|planned| Workload::from(planned.draft.workload.clone())).collect();
     if let Some(first) = workloads.first() {
-        peers::check_rule_count(first, &workloads)?;
+        peers::check_rule_count(first, &Vec::from_iter(&workloads))?;
     }
 
     for planned in plan.iter().filter(|planned| !existing.iter().any(|workload| planned.can_reuse(workload))) {
@@ -237,7 +238,7 @@ fn apply_image(
     let host_paths: Vec<_> = draft.workload.guest.mounts.iter().map(|mount| &mount.host_path).collect();
     let settings = (service.workload(), &service.rules, host_paths, image.id.as_str());
     let mut hash = Sha256::new_with_prefix(serde_json::to_vec(&settings)?);
-    let Workload { name, service: names, grants, networks, guest, published, .. } = &draft.workload;
+    let WorkloadSpec { name, service: names, grants, networks, guest, published, .. } = &draft.workload;
     hash.update(serde_json::to_vec(&(name, names, grants, networks, &guest.options.hostnames))?);
     hash.update(serde_json::to_vec(&(&service.volumes_from, service.lends_volumes, published))?);
     for (secret, (_, value)) in draft.workload.secrets.iter().zip(&draft.secrets) {
@@ -269,7 +270,7 @@ pub(crate) fn warnings(project: &Project, plan: &[PlannedService], mut all: Vec<
             warnings.push(format!("{0} is no longer in the file: delete it with `nova rm -f {0}`", workload.name));
         }
     }
-    all.extend(plan.iter().map(|planned| planned.draft.workload.clone()));
+    all.extend(plan.iter().map(|planned| planned.draft.workload.clone().into()));
 
     for PlannedService { service, draft, .. } in plan {
         let key = &service.key;

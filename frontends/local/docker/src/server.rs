@@ -103,7 +103,7 @@ impl Server {
         let mut cause = None;
         for WorkloadInfo { workload, .. } in self.workloads()? {
             if let Err(error) = self.ceiling.check(&workload) {
-                names.push(workload.name);
+                names.push(workload.spec.name);
                 cause = Some(error);
             }
         }

@@ -67,7 +67,7 @@ pub(crate) fn observe(home: &Home, mut args: ObserveArgs) -> anyhow::Result<()> 
     if let Some(name) = &mut args.name
         && let Some(workload) = records::lookup(home, name)?
     {
-        *name = workload.name;
+        *name = workload.spec.name;
     }
 
     let logs = log::open_flushed(home)?;

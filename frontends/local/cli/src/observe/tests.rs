@@ -5,7 +5,7 @@ use std::path::Path;
 
 use nova_engine::input::Input;
 use nova_local::rules;
-use nova_local_api::Workload;
+use nova_local_api::{Workload, WorkloadSpec};
 use serde_json::{Value, json};
 
 use super::proposal::propose;
@@ -134,7 +134,7 @@ fn shows_app_port_of_inbound_connection() {
 
 #[test]
 fn summary_lists_only_failed_calls() {
-    let workload = Workload { pod_uid: "pod-1".into(), ..Workload::default() };
+    let workload = Workload::from(WorkloadSpec { pod_uid: "pod-1".into(), ..WorkloadSpec::default() });
     let summarize =
         |fields: &Value| summary::summarize(&logs_of([with(denial(1, "a.test", "GET /"), fields)]), &workload).unwrap();
     let closed = |status| json!({"verdict": "error", "reason": "upstream_closed", "status": status});
@@ -154,7 +154,7 @@ fn summary_lists_only_failed_calls() {
 
 #[test]
 fn summary_omits_spare_connection() {
-    let workload = Workload { pod_uid: "pod-1".into(), ..Workload::default() };
+    let workload = Workload::from(WorkloadSpec { pod_uid: "pod-1".into(), ..WorkloadSpec::default() });
     let success = with(denial(1, "a.test", "GET /"), &json!({"verdict": "allow", "reason": "rule"}));
     let cases = [
         ("a.test", "closed without a request", false),
@@ -181,7 +181,7 @@ fn shows_record_of_newer_release() {
 
 #[test]
 fn explains_removed_credential() {
-    let workload = Workload { pod_uid: "pod-1".into(), ..Workload::default() };
+    let workload = Workload::from(WorkloadSpec { pod_uid: "pod-1".into(), ..WorkloadSpec::default() });
     for (status, is_listed) in [(200, false), (401, true), (404, true)] {
         let fields =
             json!({"verdict": "allow", "reason": "rule", "detail": "app_credentials_removed", "status": status});
@@ -300,7 +300,8 @@ fn summary_is_bounded_and_ends_with_latest_denial() {
     let distinct = (0..20).map(|number| denial(number, &format!("h{number}.test"), ""));
     let repeated = (20..23).map(|number| denial(number, "last.test", ""));
     let predecessor = with(denial(23, "other.test", ""), &json!({"pod_uid": "pod-10"}));
-    let workload = Workload { name: "app".into(), pod_uid: "pod-1".into(), ..Workload::default() };
+    let workload =
+        Workload::from(WorkloadSpec { name: "app".into(), pod_uid: "pod-1".into(), ..WorkloadSpec::default() });
     let text = summary::summarize(&logs_of(distinct.chain(repeated).chain([predecessor])), &workload).unwrap();
     let lines: Vec<&str> = text.lines().collect();
     assert_eq!((lines[0], lines.len()), ("nova: 23 calls were denied or failed:", 11), "{text}");

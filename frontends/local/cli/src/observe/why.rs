@@ -199,7 +199,7 @@ pub(super) fn local_proposal(
         (None, Some(owner)) => proposal.repeat_matched_grant(event, owner),
     }
 
-    let proxies = KnownProxies::load(home, owner.as_ref())?;
+    let proxies = KnownProxies::load(home, owner.as_deref())?;
     proposal.localize(event, owner.as_ref(), &proxies)?;
     Ok(proposal)
 }
@@ -331,7 +331,8 @@ fn callee_failure(
         Some(host) if !names::is_external(host.as_str(), owner) => names::resolve(host.as_str(), owner, &all),
         _ => None,
     };
-    let Some(callee @ Workload { name, .. }) = callee else { return Ok(None) };
+    let Some(callee) = callee else { return Ok(None) };
+    let name = &callee.name;
 
     if !matches!(node::local(home).status(callee)?.state, State::Running { .. }) {
         let cause = format!("{name} is not running");

@@ -76,7 +76,7 @@ pub(crate) fn run(home: &Home, command: &ProfileCommand) -> anyhow::Result<()> {
 
 fn approve(home: &Home, target: &str, yes: bool) -> anyhow::Result<()> {
     // Read first, so that the recording of a pod that is missing here is known to be final.
-    let pods: BTreeSet<String> = records::all(home)?.into_iter().map(|workload| workload.pod_uid).collect();
+    let pods: BTreeSet<String> = records::all(home)?.into_iter().map(|workload| workload.spec.pod_uid).collect();
     let recordings = Recording::all(home)?;
     let (image, selected) = select(home, target, &recordings)?;
     let name = image_name(home, &image);
@@ -166,7 +166,7 @@ fn list(home: &Home, json: bool) -> anyhow::Result<()> {
         };
 
         listings.push(Listing {
-            unenforced: unenforced.into_iter().map(|user| user.name).collect(),
+            unenforced: unenforced.into_iter().map(|user| user.spec.name).collect(),
             name: image_name(home, &image),
             is_enforced: active.is_some(),
             programs: active.as_ref().map_or(0, |profile| profile.nova.programs.len()),

@@ -4,7 +4,7 @@ use anyhow::{Context, ensure};
 use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
 use nova_local::{grant, names, records, rules};
-use nova_local_api::{AddGrants, Destination, Grant, Notes, RevokeGrants, Scheme, Workload};
+use nova_local_api::{AddGrants, Destination, Grant, Notes, RevokeGrants, Scheme, Workload, WorkloadSpec};
 use nova_local_client::{Preset, network, parse_allow, secret};
 
 use crate::{node, output};
@@ -159,8 +159,8 @@ pub(crate) fn revoke(home: &Home, args: &RevokeArgs) -> anyhow::Result<()> {
 
 impl RevokeArgs {
     /// Fails if an argument matches no grant.
-    fn select(&self, home: &Home, workload: &Workload) -> anyhow::Result<Revocation> {
-        let Workload { name, grants, .. } = workload;
+    fn select(&self, home: &Home, workload: &WorkloadSpec) -> anyhow::Result<Revocation> {
+        let WorkloadSpec { name, grants, .. } = workload;
         let mut patterns = Vec::new();
         for text in &self.grants {
             let pattern = parse_pattern(text).with_context(|| format!("invalid grant {text:?}"))?;

@@ -105,8 +105,8 @@ fn workloads_file(workloads: Vec<Workload>) -> Value {
 
     let mut pods = Vec::new();
     for mut workload in workloads.into_iter().filter(|workload| workload.damage.is_none()) {
-        workload.guest.env.retain(|_, value| is_placeholder(value));
-        workload.guest.options.files.clear();
+        workload.spec.guest.env.retain(|_, value| is_placeholder(value));
+        workload.spec.guest.options.files.clear();
         let mut pod = json!(pod::spec(&workload));
         remove_defaults(&mut pod);
         pods.push(pod);

@@ -9,7 +9,7 @@ use nova_engine::transport::TunnelRules;
 use nova_local::grant;
 use nova_local::rules::check;
 use nova_local::shares::SharedPaths;
-use nova_local_api::{ExposedPort, Grant, PublishedPort};
+use nova_local_api::{ExposedPort, Grant, PublishedPort, WorkloadSpec};
 use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
 use nova_policy::spec::{AppCredentials, RuleSpec};
 
@@ -37,8 +37,9 @@ fn configure(flags: &[&str]) -> anyhow::Result<Workload> {
     }
 
     let published = vec![PublishedPort { listen: "[::]:8080".parse()?, target: 80 }];
-    let mut app = Workload { name: "app".into(), pod_uid: "p1".into(), published, ..Workload::default() };
-    let values = args.configure(&mut app, &SharedPaths::default(), &|_| {})?;
+    let mut app =
+        Workload::from(WorkloadSpec { name: "app".into(), pod_uid: "p1".into(), published, ..WorkloadSpec::default() });
+    let values = args.configure(&mut app.spec, &SharedPaths::default(), &|_| {})?;
     assert!(values.iter().all(|(_, value)| **value == b"s3cr3t-value"));
     Ok(app)
 }
@@ -46,7 +47,7 @@ fn configure(flags: &[&str]) -> anyhow::Result<Workload> {
 fn compile(app: Workload) -> NodeData {
     let exposed =
         [(8000, "http"), (5432, "tcp")].map(|(port, protocol)| ExposedPort { port, protocol: protocol.into() });
-    let api = Workload { name: "api".into(), exposed: exposed.into(), ..Workload::default() };
+    let api = Workload::from(WorkloadSpec { name: "api".into(), exposed: exposed.into(), ..WorkloadSpec::default() });
     let spec = rules::export(&[app, api]);
     let text = yaml::file(&spec);
     assert!(text.lines().all(|line| line.len() <= output::MIN_WIDTH), "{text}");
@@ -174,7 +175,7 @@ fn every_combination_compiles() {
             configured[index..].iter().flat_map(|second| [(second, first), (second, &configured[11])])
         {
             let grants = [first, second, third].into_iter().flat_map(|workload| workload.grants.clone()).collect();
-            let app = Workload { grants, ..third.clone() };
+            let app = Workload::from(WorkloadSpec { grants, ..third.spec.clone() });
             assert!(serde_json::from_value::<Workload>(serde_json::to_value(&app).unwrap()).unwrap() == app);
             match check(&app) {
                 Ok(()) => drop(compile(app)),
@@ -264,7 +265,8 @@ fn removal_leaves_other_rules_unchanged() {
 
     for secrets in [&[][..], &["KEY@b.a.test"], &["KEY1@b.a.test,app_credentials=allow", "KEY2@b.a.test,c.a.test"]] {
         let app = configure(secrets).unwrap();
-        let rules_of = |grants: Vec<Grant>| external_rules(&Workload { grants, ..app.clone() });
+        let rules_of =
+            |grants: Vec<Grant>| external_rules(&Workload::from(WorkloadSpec { grants, ..app.spec.clone() }));
 
         // Every subset has exactly the rules that its grants have alone.
         for mask in 0..1 << grants.len() {
@@ -309,7 +311,7 @@ fn effective_limits_cause_no_warning() {
 
     for name in Preset::built_in_names() {
         let grants = Preset::built_in(name).unwrap().grants;
-        let app = Workload { name: "app".into(), grants, ..Workload::default() };
+        let app = Workload::from(WorkloadSpec { name: "app".into(), grants, ..WorkloadSpec::default() });
         assert_eq!(rules::limits::warnings(&app, None, &[&app]).concat(), "");
     }
 }
@@ -357,7 +359,7 @@ fn rejects_unusable_secrets() {
         ("KEY@a.test,file=/dev/zero", "invalid --secret KEY"),
     ] {
         let request = AccessRequest { secret: vec![flag.to_owned()], ..AccessRequest::default() };
-        let result = request.configure(&mut Workload::default(), &SharedPaths::default(), &|_| {});
+        let result = request.configure(&mut WorkloadSpec::default(), &SharedPaths::default(), &|_| {});
 
         let error = result.unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");

@@ -8,7 +8,7 @@ use nova_local::compat::{
     Ignored, SettingError, is_udp, parse_cpus, parse_exposed, parse_memory, parse_mount, parse_pids_limit,
     parse_published, parse_tmpfs, parse_volume,
 };
-use nova_local_api::{ExposedPort, PublishedPort, Workload};
+use nova_local_api::{ExposedPort, PublishedPort, WorkloadSpec};
 use nova_local_client::values::{parse_isolation, parse_millis};
 use nova_model::spec::{GuestSpec, HealthcheckSpec, MountSpec};
 use nova_proto::container::ContainerOptions;
@@ -195,7 +195,7 @@ impl RunArgs {
     }
 
     /// Returns the workload that the flags describe, without its environment and rules, which depend on the host.
-    pub(super) fn to_workload(&self) -> anyhow::Result<Workload> {
+    pub(super) fn to_workload(&self) -> anyhow::Result<WorkloadSpec> {
         let (image_name, command) = self.image_and_command.split_first().context("no image was given")?;
         let (settings, warnings) = self.settings.to_options()?;
         node::print_notes(warnings);
@@ -235,7 +235,7 @@ impl RunArgs {
             ..GuestSpec::default()
         };
 
-        Ok(Workload {
+        Ok(WorkloadSpec {
             name: self.name.as_ref().map(|name| name.workload.clone()).unwrap_or_default(),
             service: self.name.as_ref().and_then(|name| name.names.clone()),
             labels: self.label.iter().cloned().collect(),
@@ -246,7 +246,7 @@ impl RunArgs {
             max_connections: self.max_connections,
             is_dedicated: self.dedicated,
             auto_remove: self.rm,
-            ..Workload::default()
+            ..WorkloadSpec::default()
         })
     }
 }

@@ -60,7 +60,7 @@ fn inherit_mounts(home: &Home, args: &mut RunArgs) -> anyhow::Result<()> {
         let (name, mode) = text.split_once(':').unwrap_or((text, "rw"));
         ensure!(matches!(mode, "ro" | "rw"), "--volumes-from: expected NAME, NAME:ro or NAME:rw");
 
-        for mut mount in records::find(home, name)?.guest.mounts {
+        for mut mount in records::find(home, name)?.spec.guest.mounts {
             let is_replaced = args.mounts().any(|own| Path::new(&own.target) == Path::new(&mount.target));
             if !is_replaced && (mount.volume.is_some() || mount.host_path.is_some()) {
                 mount.read_only |= mode == "ro";

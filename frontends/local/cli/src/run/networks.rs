@@ -6,7 +6,7 @@ use anyhow::{anyhow, ensure};
 use nova_local::compat::Refusal;
 use nova_local::names;
 use nova_local::rules::slug;
-use nova_local_api::{Destination, Grant, NetworkMembership, Scheme, Scope, ServiceNames, Workload, WorkloadRef};
+use nova_local_api::{Destination, Grant, NetworkMembership, Scheme, Scope, ServiceNames, WorkloadRef, WorkloadSpec};
 use sha2::{Digest, Sha256};
 
 #[derive(clap::Args)]
@@ -43,7 +43,7 @@ struct Link {
 
 impl NetworkArgs {
     /// Sets the networks and links of a workload that has its name and its other grants.
-    pub(super) fn configure(&self, workload: &mut Workload) -> anyhow::Result<()> {
+    pub(super) fn configure(&self, workload: &mut WorkloadSpec) -> anyhow::Result<()> {
         let aliases: BTreeSet<_> = self.network_alias.iter().cloned().collect();
         let membership = NetworkMembership { aliases, is_inbound_only: workload.names_peers(), is_internal: false };
         for network in &self.network {
@@ -72,7 +72,7 @@ impl NetworkArgs {
 }
 
 impl Link {
-    fn add_to(&self, workload: &mut Workload) {
+    fn add_to(&self, workload: &mut WorkloadSpec) {
         let to = WorkloadRef { name: self.target.clone(), scope: Scope::Own };
         workload.grants.push(Grant::new(Scheme::Tcp, Destination::Workload(to), None));
 
@@ -83,7 +83,7 @@ impl Link {
     }
 }
 
-fn add_hostname(workload: &mut Workload, alias: String) {
+fn add_hostname(workload: &mut WorkloadSpec, alias: String) {
     let own = workload.short_name().to_owned();
     let hostnames = &mut workload.guest.options.hostnames;
     if hostnames.is_empty() {

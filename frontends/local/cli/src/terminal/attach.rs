@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::{Context, bail, ensure};
 use nova_local::home::Home;
 use nova_local::{hints, records};
-use nova_local_api::{State, WaitCondition, Workload};
+use nova_local_api::{State, WaitCondition, Workload, WorkloadSpec};
 use nova_local_client::check_boot;
 
 use super::modes;
@@ -92,7 +92,7 @@ pub(crate) fn conclude(home: &Home, workload: &Workload, ending: anyhow::Result<
     }
 }
 
-fn check_input(Workload { name, guest, .. }: &Workload) -> anyhow::Result<()> {
+fn check_input(WorkloadSpec { name, guest, .. }: &WorkloadSpec) -> anyhow::Result<()> {
     let needs_terminal = guest.tty && guest.stdin;
     ensure!(
         !needs_terminal || stdin().is_terminal(),

@@ -5,7 +5,6 @@ use std::process::ExitCode;
 use anyhow::{bail, ensure};
 use nova_local::home::Home;
 use nova_local::{hints, records};
-use nova_local_api::Workload;
 use nova_proto::container::{MAX_PAYLOAD_LEN, Process};
 
 use super::session::{Ending, Session, Target};
@@ -38,7 +37,8 @@ pub(crate) struct ExecArgs {
 }
 
 pub(crate) fn exec(home: &Home, args: &ExecArgs) -> anyhow::Result<ExitCode> {
-    let workload @ Workload { name, .. } = &records::find(home, &args.name)?;
+    let workload = &records::find(home, &args.name)?;
+    let name = &workload.name;
     let is_absolute = args.workdir.as_ref().is_none_or(|dir| dir.starts_with('/'));
     ensure!(is_absolute, "invalid --workdir: use an absolute path");
 

@@ -11,7 +11,7 @@ mod tests;
 mod values;
 
 use nova_images::store::Image;
-use nova_local_api::{Notes, Workload};
+use nova_local_api::{Notes, WorkloadSpec};
 use nova_model::MAX_PORTS;
 use nova_proto::container::{ContainerOptions, HOST_ALIAS, SAFE_CAPABILITIES, SysctlKind};
 
@@ -36,7 +36,7 @@ pub enum CheckError {
 ///
 /// # Errors
 /// Fails with the setting, and with a [`Refusal`] as the cause unless there are too many ports.
-pub fn check(workload: &Workload) -> Result<(), CheckError> {
+pub fn check(workload: &WorkloadSpec) -> Result<(), CheckError> {
     for mount in &workload.guest.mounts {
         check_mount(mount).map_err(|cause| CheckError::Mount { target: mount.target.clone(), cause })?;
     }
@@ -52,7 +52,7 @@ pub fn check(workload: &Workload) -> Result<(), CheckError> {
 }
 
 /// Returns a warning for each setting that the workload does not get in full.
-pub fn warnings(workload: &Workload) -> Notes {
+pub fn warnings(workload: &WorkloadSpec) -> Notes {
     let options = &workload.guest.options;
     let mut causes = option_warnings(options);
 
@@ -74,12 +74,12 @@ pub fn warnings(workload: &Workload) -> Notes {
 }
 
 /// Adds the image's `EXPOSE` ports and `VOLUME` mounts, and returns any warning. A second call changes nothing.
-pub fn apply_image(workload: &mut Workload, image: &Image) -> Notes {
+pub fn apply_image(workload: &mut WorkloadSpec, image: &Image) -> Notes {
     volume::add_image_volumes(workload, image);
     expose_declared(workload, image.config.exposed_ports.iter().map(String::as_str))
 }
 
-fn expose_declared<'a>(workload: &mut Workload, declared: impl Iterator<Item = &'a str>) -> Notes {
+fn expose_declared<'a>(workload: &mut WorkloadSpec, declared: impl Iterator<Item = &'a str>) -> Notes {
     // An image lists them in the order of their text. Large ranges are usually above the main ports.
     let mut ports: Vec<_> = declared.take(u16::MAX.into()).filter_map(ports::parse_declared).collect();
     ports.sort_by_key(|exposed| exposed.port);

@@ -25,7 +25,7 @@ fn publishes_on_loopback_by_default() {
 #[test]
 fn exposes_lowest_ports_of_image() {
     let declared: Vec<_> = (1..=300).rev().map(|port| format!("{port}/tcp")).collect();
-    let mut workload = Workload { exposed: parse_exposed("300").unwrap(), ..Workload::default() };
+    let mut workload = WorkloadSpec { exposed: parse_exposed("300").unwrap(), ..WorkloadSpec::default() };
     workload.published = parse_published("80").unwrap();
 
     for _ in 0..2 {
@@ -105,7 +105,7 @@ fn merges_capabilities_like_docker() {
 
 #[test]
 fn warns_only_about_withheld_settings() {
-    let mut workload = Workload::default();
+    let mut workload = WorkloadSpec::default();
     let options = &mut workload.guest.options;
     options.cap_add = vec!["CAP_CHOWN".into(), "CAP_NET_ADMIN".into()];
     options.ulimits = ["nofile=-1", "memlock=-1"].map(|text| parse_ulimit(text).unwrap()).into();

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use nova_local_api::Workload;
+use nova_local_api::WorkloadSpec;
 use rustix::process::{Resource, getrlimit};
 
 const REMEDY: &str = "raise `ulimit -Hn` and run `nova node stop`";
@@ -48,7 +48,7 @@ impl FileLimit {
     ///
     /// # Errors
     /// Fails with the highest connection limit that would fit.
-    pub fn check(self, workload: &Workload) -> Result<(), FileLimitError> {
+    pub fn check(self, workload: &WorkloadSpec) -> Result<(), FileLimitError> {
         let Some(requested) = workload.max_connections else { return Ok(()) };
         let budget = self.connection_budget();
         let setting = if workload.project.is_some() { "x-nova.max_connections" } else { "--max-connections" };
@@ -60,7 +60,7 @@ impl FileLimit {
     }
 
     /// Returns a warning if the shares that are reserved for other workloads can keep this one from its limit.
-    pub fn warning(self, workload: &Workload) -> Option<String> {
+    pub fn warning(self, workload: &WorkloadSpec) -> Option<String> {
         let unreserved = self.connection_budget() / 2;
         if workload.is_dedicated || workload.max_connections? <= unreserved {
             return None;
@@ -82,8 +82,8 @@ mod tests {
 
     const LIMIT: FileLimit = FileLimit(20_000);
 
-    fn workload(max_connections: u64) -> Workload {
-        Workload { max_connections: Some(max_connections), ..Workload::default() }
+    fn workload(max_connections: u64) -> WorkloadSpec {
+        WorkloadSpec { max_connections: Some(max_connections), ..WorkloadSpec::default() }
     }
 
     #[test]

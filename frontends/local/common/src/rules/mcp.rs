@@ -1,11 +1,11 @@
 //! Grants with `tools=` or `mcp_methods=`. Grants add up, so a wider grant for the same server would allow every tool.
 
-use nova_local_api::{Destination, Grant, GrantOption, HTTP_PORT, HTTPS_PORT, Scheme, Workload};
+use nova_local_api::{Destination, Grant, GrantOption, HTTP_PORT, HTTPS_PORT, Scheme, WorkloadSpec};
 
 use super::error::RuleError;
 
 /// Refuses a tool grant beside a wider grant for its server or domain. `'*'` only causes a warning.
-pub(super) fn check(workload: &Workload) -> Result<(), RuleError> {
+pub(super) fn check(workload: &WorkloadSpec) -> Result<(), RuleError> {
     for tool_grant in workload.grants.iter().filter(|grant| grant.is_mcp()) {
         for other in &workload.grants {
             if names_server(other, tool_grant, workload) && may_reach_path(other, tool_grant) {
@@ -18,7 +18,7 @@ pub(super) fn check(workload: &Workload) -> Result<(), RuleError> {
 }
 
 /// Refuses a tool grant for a workload that a network lets the caller reach, or would once that workload joins it.
-pub fn check_networks(workload: &Workload) -> Result<(), RuleError> {
+pub fn check_networks(workload: &WorkloadSpec) -> Result<(), RuleError> {
     let open = workload.networks.iter().find(|(_, membership)| !membership.is_inbound_only);
     let Some((network, _)) = open else { return Ok(()) };
 
@@ -39,7 +39,7 @@ pub fn check_networks(workload: &Workload) -> Result<(), RuleError> {
 }
 
 /// Returns whether `grant` is for the server of `tool_grant`, by its name, domain or range. Both belong to `caller`.
-pub fn names_server(grant: &Grant, tool_grant: &Grant, caller: &Workload) -> bool {
+pub fn names_server(grant: &Grant, tool_grant: &Grant, caller: &WorkloadSpec) -> bool {
     let project = caller.project.as_deref();
     let has_destination = match (&grant.to, &tool_grant.to) {
         (Destination::Workload(to), Destination::Workload(server)) => {

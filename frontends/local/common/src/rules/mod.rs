@@ -12,7 +12,7 @@ mod translate;
 use std::borrow::Borrow;
 
 use nova_engine::Policy;
-use nova_local_api::{Destination, ExposedPort, Grant, Scope, Workload, WorkloadRef};
+use nova_local_api::{Destination, ExposedPort, Grant, Scope, Workload, WorkloadRef, WorkloadSpec};
 use nova_policy::spec::{RuleSpec, RulesSpec};
 
 pub use self::error::RuleError;
@@ -63,8 +63,8 @@ pub fn added_rules(workload: &Workload, grants: &[Grant], all: &[Workload]) -> R
     }
 
     let mut changed = workload.clone();
-    changed.grants.extend_from_slice(grants);
-    check(&changed)?;
+    changed.spec.grants.extend_from_slice(grants);
+    check_record(&changed)?;
 
     // A new grant can renumber the workload's other rules.
     let without_id = |rule: &RuleSpec| RuleSpec { id: None, ..rule.clone() };
@@ -92,7 +92,7 @@ pub fn external_grant<'a>(workload: &'a Workload, rule_id: &str) -> Option<&'a G
 }
 
 /// Explains why `caller`'s grant to a workload yields no rule.
-pub fn inactive_cause(grant: &Grant, caller: &Workload, all: &[impl Borrow<Workload>]) -> Option<String> {
+pub fn inactive_cause(grant: &Grant, caller: &WorkloadSpec, all: &[impl Borrow<Workload>]) -> Option<String> {
     let Destination::Workload(to) = &grant.to else { return None };
     let name = &to.name;
     let port = grant.port.map_or("PORT".to_owned(), |port| port.to_string());
@@ -137,11 +137,16 @@ pub fn check_grant(grant: &Grant) -> Result<(), RuleError> {
     }
 
     let exposed = vec![ExposedPort { port: grant.port.unwrap_or(1), protocol: "http".to_owned() }];
-    check(&Workload { name, exposed, grants: vec![grant], ..Workload::default() })
+    check(&WorkloadSpec { name, exposed, grants: vec![grant], ..WorkloadSpec::default() })
 }
 
 /// Checks that all grants and secrets of a workload become valid rules, and that none voids a tool grant.
-pub fn check(workload: &Workload) -> Result<(), RuleError> {
+pub fn check(spec: &WorkloadSpec) -> Result<(), RuleError> {
+    check_record(&spec.clone().into())
+}
+
+/// Like [`check`], and includes the ports and forwards that the node has added.
+pub fn check_record(workload: &Workload) -> Result<(), RuleError> {
     peers::check(workload)?;
     mcp::check(workload)?;
 

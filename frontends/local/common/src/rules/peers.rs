@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use nova_local_api::{Destination, Workload};
+use nova_local_api::{Destination, Workload, WorkloadSpec};
 use nova_model::MAX_PORTS;
 
 use super::error::RuleError;
@@ -22,7 +22,7 @@ const MAX_PROJECT_RULES: usize = 8192;
 const ALIASES_PER_RULE: usize = 4;
 
 /// Checks the names of a workload's networks, and that it has no access that they rule out.
-pub(crate) fn check(workload: &Workload) -> Result<(), RuleError> {
+pub(crate) fn check(workload: &WorkloadSpec) -> Result<(), RuleError> {
     for (network, membership) in &workload.networks {
         if network.is_empty() {
             return Err(RuleError::UnnamedNetwork);
@@ -188,21 +188,25 @@ mod tests {
     use crate::grant;
 
     fn member(name: &str, membership: NetworkMembership) -> Workload {
-        Workload { name: name.to_owned(), networks: [("net".to_owned(), membership)].into(), ..Workload::default() }
+        Workload::from(WorkloadSpec {
+            name: name.to_owned(),
+            networks: [("net".to_owned(), membership)].into(),
+            ..WorkloadSpec::default()
+        })
     }
 
     #[test]
     fn infers_ports_from_both_sides() {
         let mut web = member("web", NetworkMembership::default());
         let env = [("URL", "pg://db:1@DB:2/x,mydb:3"), ("A_HOST", "db"), ("A_PORT", "4")];
-        web.guest.env = env.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+        web.spec.guest.env = env.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
 
         let mut db = member("db", NetworkMembership::default());
-        db.guest.command = vec!["serve --port=5 -b 0.0.0.0:6 --admin 127.0.0.1:7".to_owned()];
+        db.spec.guest.command = vec!["serve --port=5 -b 0.0.0.0:6 --admin 127.0.0.1:7".to_owned()];
         infer_ports(&mut db, &[&web]);
         assert_eq!(db.network_ports, [2, 4, 5, 6].into());
 
-        web.project = Some("other".to_owned());
+        web.spec.project = Some("other".to_owned());
         infer_ports(&mut db, &[&web]);
         assert_eq!(db.network_ports, [5, 6].into());
     }
@@ -212,7 +216,7 @@ mod tests {
         let mut members: Vec<_> =
             (0..7).map(|index| member(&format!("m{index}"), NetworkMembership::default())).collect();
         for member in &mut members {
-            member.project = Some("shop".to_owned());
+            member.spec.project = Some("shop".to_owned());
             member.network_ports = (1..=256).collect();
         }
 
@@ -225,12 +229,12 @@ mod tests {
     fn internal_network_excludes_outside_grants() {
         let mut web = member("web", NetworkMembership { is_internal: true, ..NetworkMembership::default() });
         for (text, is_valid) in [("db", true), ("example.com", false), ("db.bank.local.nova", false)] {
-            web.grants = vec![grant::parse(text).unwrap()];
+            web.spec.grants = vec![grant::parse(text).unwrap()];
             assert_eq!(check(&web).is_ok(), is_valid, "{text}");
         }
 
-        web.networks.insert("front".to_owned(), NetworkMembership::default());
+        web.spec.networks.insert("front".to_owned(), NetworkMembership::default());
         check(&web).unwrap();
-        check(&Workload { is_offline: true, networks: [].into(), ..web }).unwrap_err();
+        check(&Workload::from(WorkloadSpec { is_offline: true, networks: [].into(), ..web.spec })).unwrap_err();
     }
 }

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use nova_local_api::{Destination, Grant, GrantOption, HTTP_PORT, HTTPS_PORT, Scheme, Workload};
+use nova_local_api::{Destination, Grant, GrantOption, HTTP_PORT, HTTPS_PORT, Scheme, WorkloadSpec};
 
 /// A grant that becomes one rule, or one for each port of a workload.
 pub(super) struct PlannedGrant<'a> {
@@ -13,7 +13,7 @@ pub(super) struct PlannedGrant<'a> {
 }
 
 /// Returns the grants of `workload` in the order of their rules.
-pub(super) fn grants(workload: &Workload) -> Vec<PlannedGrant<'_>> {
+pub(super) fn grants(workload: &WorkloadSpec) -> Vec<PlannedGrant<'_>> {
     let mut planned = Vec::new();
     for written in &workload.grants {
         for grant in with_ports(written) {
@@ -66,7 +66,7 @@ pub fn with_ports(grant: &Grant) -> Vec<Grant> {
 }
 
 /// Turns a grant for the app's own TLS into one for every request, if its host has a secret.
-fn intercept_for_secret(grant: Grant, workload: &Workload) -> Grant {
+fn intercept_for_secret(grant: Grant, workload: &WorkloadSpec) -> Grant {
     let has_secret = workload.secrets.iter().any(|secret| secret.is_for(&grant.to));
     if !has_secret || !is_https(&grant) || grant.is_inspected() {
         return grant;

@@ -6,7 +6,7 @@ use std::fmt;
 use ipnet::IpNet;
 use nova_local_api::{
     Destination, ExposedPort, Forward, Grant, GrantOption, HTTPS_PORT, Scheme, Scope, Secret, TENANT, Workload,
-    WorkloadRef,
+    WorkloadRef, WorkloadSpec,
 };
 use nova_policy::rules::MAX_ALIASES;
 use nova_policy::spec::{
@@ -56,7 +56,7 @@ pub(super) fn origins<'a>(workload: &'a Workload, directory: &Directory<'_>) -> 
 }
 
 /// Returns the ports of `callee` that a grant of `caller` applies to.
-pub fn exposed_ports(grant: &Grant, caller: &Workload, callee: &Workload) -> impl Iterator<Item = ExposedPort> {
+pub fn exposed_ports(grant: &Grant, caller: &WorkloadSpec, callee: &Workload) -> impl Iterator<Item = ExposedPort> {
     let is_peer = caller.shares_network(callee);
     let visible =
         callee.offered_ports().filter(move |offered| is_peer || !callee.network_ports.contains(&offered.port));

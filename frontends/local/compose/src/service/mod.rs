@@ -12,7 +12,7 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use nova_local::compat::{self, Ignored};
-use nova_local_api::{ExposedPort, PublishedPort, Workload};
+use nova_local_api::{ExposedPort, PublishedPort, WorkloadSpec};
 use nova_local_client::values::{parse_isolation, parse_millis};
 use nova_local_client::{AccessRequest, ParseGrantError, Preset, PresetError, parse_grant};
 use nova_model::spec::{HealthcheckSpec, MountSpec};
@@ -52,7 +52,7 @@ pub(crate) struct Service {
     /// Whether its `x-nova.allow` is an empty list.
     pub(crate) allows_nothing: bool,
     /// The values of the remaining keys.
-    pub(crate) settings: Workload,
+    pub(crate) settings: WorkloadSpec,
 }
 
 /// An entry of `depends_on`.
@@ -139,7 +139,7 @@ impl Service {
     }
 
     /// Returns the workload that the service describes, without its names and rules.
-    pub(crate) fn workload(&self) -> Workload {
+    pub(crate) fn workload(&self) -> WorkloadSpec {
         let mut workload = self.settings.clone();
         workload.image_name.clone_from(&self.image);
         workload.guest.mounts.splice(..0, self.mounts.clone());

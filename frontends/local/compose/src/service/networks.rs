@@ -2,14 +2,14 @@
 
 use nova_local::compat::Refusal;
 use nova_local::names;
-use nova_local_api::{NetworkMembership, Workload};
+use nova_local_api::{NetworkMembership, WorkloadSpec};
 
 use crate::file::document::Node;
 
 const DEFAULT: &str = "default";
 
 /// Applies the `networks` and `network_mode` of a service, whose `ports` have been read.
-pub(crate) fn configure(service: &Node<'_>, project: &str, workload: &mut Workload) {
+pub(crate) fn configure(service: &Node<'_>, project: &str, workload: &mut WorkloadSpec) {
     let mode = service.get("network_mode");
     let networks = service.get("networks");
     let entries = networks.entries();
@@ -49,7 +49,7 @@ fn find_declared(service: &Node<'_>, project: &str, name: &str) -> Option<String
     None
 }
 
-fn join(key: &str, node: &Node<'_>, project: &str, workload: &mut Workload) {
+fn join(key: &str, node: &Node<'_>, project: &str, workload: &mut WorkloadSpec) {
     let section = node.document.root().get("networks");
     if key != DEFAULT && section.value.get(key).is_none() {
         return node.report("declare it in the top-level `networks`");

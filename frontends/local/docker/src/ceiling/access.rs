@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use nova_local::rules::flag;
 use nova_local::secret::{configure_git, placeholder};
-use nova_local_api::{Destination, Grant, Scope, Secret, Workload};
+use nova_local_api::{Destination, Grant, Scope, Secret, WorkloadSpec};
 use zeroize::Zeroizing;
 
 use crate::error::{ApiError, Result};
@@ -18,13 +18,13 @@ pub struct Access {
     pub secrets: Vec<Secret>,
     /// The value of each secret, by variable.
     pub secret_values: BTreeMap<String, Zeroizing<String>>,
-    /// See [`Workload::ignored_hosts`].
+    /// See [`WorkloadSpec::ignored_hosts`].
     pub ignored_hosts: BTreeSet<String>,
 }
 
 impl Access {
     /// Gives this access to a new workload, and returns the values of its secrets by credential name.
-    pub(crate) fn apply(&self, workload: &mut Workload) -> BTreeMap<String, String> {
+    pub(crate) fn apply(&self, workload: &mut WorkloadSpec) -> BTreeMap<String, String> {
         workload.grants.extend_from_slice(&self.grants);
         workload.ignored_hosts.clone_from(&self.ignored_hosts);
 
@@ -49,7 +49,7 @@ impl Access {
     }
 
     /// Fails if `workload` has a grant or a secret that is not listed here, as after a restart with other flags.
-    pub(super) fn check(&self, workload: &Workload) -> Result<()> {
+    pub(super) fn check(&self, workload: &WorkloadSpec) -> Result<()> {
         for grant in &workload.grants {
             let is_link = matches!(&grant.to, Destination::Workload(to) if to.scope == Scope::Own);
             if !is_link && !self.grants.contains(grant) {

@@ -10,7 +10,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use nova_local_api::Workload;
+use nova_local_api::WorkloadSpec;
 use nova_proto::spec::{MountSpec, Runtime};
 
 pub use self::access::Access;
@@ -57,7 +57,7 @@ pub struct Share {
 
 impl Ceiling {
     /// Fails if `workload` has more than this ceiling allows.
-    pub(crate) fn check(&self, workload: &Workload) -> Result<()> {
+    pub(crate) fn check(&self, workload: &WorkloadSpec) -> Result<()> {
         self.check_isolation(workload)?;
         self.access.check(workload)?;
         self.limits.check(&workload.guest, self.isolation)?;
@@ -81,7 +81,7 @@ impl Ceiling {
         self.shares.iter().any(|share| real.starts_with(&share.path))
     }
 
-    fn check_isolation(&self, workload: &Workload) -> Result<()> {
+    fn check_isolation(&self, workload: &WorkloadSpec) -> Result<()> {
         let flag = if workload.runtime() == Runtime::Container && self.isolation != Runtime::Container {
             "--isolation container"
         } else if workload.guest.options.nested && !self.allows_nested {

@@ -14,7 +14,7 @@ fn with_secret(grants: &str) -> Access {
 
 #[test]
 fn accepts_only_listed_access() {
-    let mut workload = Workload::default();
+    let mut workload = WorkloadSpec::default();
     with_secret("x.a.test").apply(&mut workload);
 
     assert!(with_secret("x.a.test; b.test").check(&workload).is_ok());
@@ -36,7 +36,7 @@ fn clamps_limits() {
 
 #[test]
 fn stop_timeout_cannot_extend_time_limit() {
-    let mut options = Workload::default().guest.options;
+    let mut options = WorkloadSpec::default().guest.options;
     options.stop_timeout_s = Some(86_400);
 
     Limits { timeout_s: Some(60), ..Limits::default() }.clamp_stop_timeout(&mut options, &mut Vec::new());
@@ -45,7 +45,7 @@ fn stop_timeout_cannot_extend_time_limit() {
 
 #[test]
 fn rejects_weaker_isolation() {
-    let mut workload = Workload::default();
+    let mut workload = WorkloadSpec::default();
     assert!(Ceiling::default().check(&workload).is_ok());
 
     workload.guest.runtime = Some(Runtime::Container);

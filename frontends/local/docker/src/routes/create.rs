@@ -11,7 +11,7 @@ use nova_local::rules::slug;
 use nova_local::shares::{self, SharedPaths};
 use nova_local::{compat, names, volume};
 use nova_local_api::{
-    Create, Destination, Grant, POD_UID_BYTES, PublishedPort, Scheme, Scope, ServiceNames, Workload, WorkloadRef,
+    Create, Destination, Grant, POD_UID_BYTES, PublishedPort, Scheme, Scope, ServiceNames, WorkloadRef, WorkloadSpec,
 };
 use nova_proto::spec::{MountSpec, Runtime};
 
@@ -67,7 +67,7 @@ pub(super) fn create(server: Arc<Server>, mut request: Request) -> Result<Respon
 }
 
 /// Names the workload. The random suffix keeps a request from taking a name that the user's commands refer to.
-fn set_names(server: &Server, workload: &mut Workload, id: &str, name: Option<&str>) {
+fn set_names(server: &Server, workload: &mut WorkloadSpec, id: &str, name: Option<&str>) {
     let stem = slug(&format!("{} {}", server.name, name.unwrap_or_default()));
     workload.pod_uid = id[..2 * POD_UID_BYTES].to_owned();
     workload.name = format!("{stem:.MAX_STEM_LEN$}-{id:.8}");
@@ -139,7 +139,7 @@ fn add_links(server: &Server, spec: &mut ContainerRequest, networks: &HashMap<St
             return Err(ApiError::field("Links", format!("{name} is not on any of this container's networks")));
         }
 
-        let callee = workload.name;
+        let callee = workload.spec.name;
         let alias = names::parse_alias(alias).field("Links")?;
         spec.workload.service.get_or_insert_default().links.insert(alias, callee.clone());
 
@@ -189,7 +189,7 @@ fn resolve_host_path(server: &Server, path: &str) -> Result<String> {
 /// Adds the volumes and shares of the container `source`, which has the form `NAME[:ro]`.
 fn inherit_mounts(server: &Server, source: &str, mounts: &mut Vec<MountSpec>) -> Result<()> {
     let (name, mode) = source.split_once(':').unwrap_or((source, "rw"));
-    for mut mount in server.container(name)?.workload.guest.mounts {
+    for mut mount in server.container(name)?.workload.spec.guest.mounts {
         let is_tmpfs = mount.volume.is_none() && mount.host_path.is_none();
         if !is_tmpfs && mounts.iter().all(|own| own.target != mount.target) {
             mount.read_only |= mode.split(',').any(|option| option == "ro");
@@ -201,7 +201,7 @@ fn inherit_mounts(server: &Server, source: &str, mounts: &mut Vec<MountSpec>) ->
 }
 
 fn publish_ports(server: &Server, spec: &mut ContainerRequest, others: &[Container]) -> Result<()> {
-    let Workload { exposed, published, is_offline, .. } = &mut spec.workload;
+    let WorkloadSpec { exposed, published, is_offline, .. } = &mut spec.workload;
     if spec.host.publish_all_ports == Some(true) {
         for port in exposed {
             if published.iter().all(|other| other.target != port.port) {
@@ -220,7 +220,11 @@ fn publish_ports(server: &Server, spec: &mut ContainerRequest, others: &[Contain
 }
 
 /// Fills in the defaults, for clients that inspect the container.
-fn effective_config(mut config: ContainerConfig, image: ImageConfig, workload: &Workload) -> Result<ContainerConfig> {
+fn effective_config(
+    mut config: ContainerConfig,
+    image: ImageConfig,
+    workload: &WorkloadSpec,
+) -> Result<ContainerConfig> {
     let guest = &workload.guest;
     if guest.command.is_empty() && guest.entrypoint.is_none() {
         config.cmd = image.cmd;
@@ -256,7 +260,7 @@ fn effective_config(mut config: ContainerConfig, image: ImageConfig, workload: &
 fn save(
     server: &Server,
     record: ContainerRecord,
-    workload: Workload,
+    workload: WorkloadSpec,
     secret_values: BTreeMap<String, String>,
 ) -> Result<Vec<String>> {
     server.ceiling.check(&workload)?;
@@ -272,8 +276,7 @@ fn save(
     let pod_uid = workload.pod_uid.clone();
     server.containers.insert(&pod_uid, record)?;
 
-    let created =
-        server.node.call(Create { workload: workload.into(), secret_values, ownership: None, is_provisional: false });
+    let created = server.node.call(Create { secret_values, ..Create::new(workload) });
     if created.is_err() {
         server.containers.remove(&pod_uid)?;
     }

@@ -10,7 +10,7 @@ use bollard_stubs::models::{
 };
 use nova_local::compat::Refusal;
 use nova_local::names;
-use nova_local_api::{JoinNetworks, NetworkMembership, Workload};
+use nova_local_api::{JoinNetworks, NetworkMembership, WorkloadSpec};
 use sha2::{Digest, Sha256};
 
 use crate::error::{ApiError, Result};
@@ -153,7 +153,7 @@ pub(super) fn connect(server: Arc<Server>, mut request: Request) -> Result<Respo
 /// Returns the node's form of the `endpoints` of the container `name`.
 pub(super) fn memberships(
     server: &Server,
-    workload: &Workload,
+    workload: &WorkloadSpec,
     name: &str,
     endpoints: &HashMap<String, EndpointSettings>,
 ) -> Result<BTreeMap<String, NetworkMembership>> {

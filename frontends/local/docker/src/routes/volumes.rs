@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::response::Response;
 use bollard_stubs::models::{Volume, VolumeCreateRequest, VolumeListResponse, VolumeScopeEnum};
 use nova_local::volume::{self, VolumeOwners};
-use nova_local_api::{RemoveVolume, Workload};
+use nova_local_api::{RemoveVolume, WorkloadSpec};
 use nova_proto::spec::Runtime;
 
 use crate::error::{ApiError, FieldContext, Result};
@@ -45,7 +45,7 @@ pub(super) fn find_or_create(
 
 /// Fails if `workload` needs a disk that it cannot mount, or that is in use by one of `others`. The node's remedy for
 /// that would use names that clients do not know.
-pub(super) fn check_disks(server: &Server, workload: &Workload, others: &[Container]) -> Result<()> {
+pub(super) fn check_disks(server: &Server, workload: &WorkloadSpec, others: &[Container]) -> Result<()> {
     let active = others.iter().filter(|it| it.status.state.is_active() && it.workload.pod_uid != workload.pod_uid);
     let in_use: Vec<_> = active.flat_map(|it| &it.workload.guest.mounts).filter_map(|it| it.volume.as_ref()).collect();
 

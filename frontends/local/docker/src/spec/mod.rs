@@ -14,7 +14,7 @@ use bollard_stubs::models::{
     ContainerConfig, EndpointSettings, HealthConfig, HostConfig, NetworkingConfig, RestartPolicy, RestartPolicyNameEnum,
 };
 use nova_local::compat::{self, Ignored, SettingError};
-use nova_local_api::{PublishedPort, Workload};
+use nova_local_api::{PublishedPort, WorkloadSpec};
 use nova_proto::container::ContainerOptions;
 use nova_proto::spec::{GuestSpec, HealthcheckSpec};
 use serde::Deserialize;
@@ -31,7 +31,7 @@ const NANOS_PER_MILLI: u64 = 1_000_000;
 /// A request to create a container.
 pub struct ContainerRequest {
     /// The requested settings, without names, access or networks. Mounts and addresses have not been checked.
-    pub workload: Workload,
+    pub workload: WorkloadSpec,
     /// The settings that have no effect.
     pub warnings: Vec<String>,
     pub(crate) config: ContainerConfig,
@@ -54,14 +54,14 @@ impl ContainerRequest {
         let host = host_config(&body["HostConfig"], &mut warnings)?;
         let endpoints = endpoints(&body, &host, &mut warnings)?;
 
-        let mut workload = Workload {
+        let mut workload = WorkloadSpec {
             image_name: config.image.clone().unwrap_or_default(),
             labels: config.labels.clone().into_iter().flatten().collect(),
             guest: guest(&config, &host, &mut warnings)?,
             published: published_ports(&host, &mut warnings).field("PortBindings")?,
             auto_remove: host.auto_remove == Some(true),
             is_offline: config.network_disabled == Some(true),
-            ..Workload::default()
+            ..WorkloadSpec::default()
         };
 
         // Like an image's `EXPOSE`, this is only a declaration unless the port is published.

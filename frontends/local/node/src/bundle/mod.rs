@@ -79,7 +79,7 @@ pub(crate) enum BundleError {
 pub(crate) fn check(workload: &Workload, all: &[&Workload]) -> Result<(), RuleError> {
     Validator::new(TRUST_DOMAIN).validate(pod::spec(workload))?;
     peers::check_rule_count(workload, all)?;
-    rules::check(workload)?;
+    rules::check_record(workload)?;
     rules::mcp::check_networks(workload)?;
 
     let mut all = all.to_vec();

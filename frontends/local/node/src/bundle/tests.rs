@@ -6,7 +6,7 @@ use nova_engine::engine::VECTORS_FILE;
 use nova_engine::input::Input;
 use nova_local::grant;
 use nova_local::rules::preview;
-use nova_local_api::{ExposedPort, Forward, ForwardedPort, NetworkMembership, Secret, ServiceNames};
+use nova_local_api::{ExposedPort, Forward, ForwardedPort, NetworkMembership, Secret, ServiceNames, WorkloadSpec};
 use tempfile::TempDir;
 
 use super::*;
@@ -23,17 +23,20 @@ fn writer(dir: &TempDir, dedicated: Option<&str>) -> BundleWriter {
     BundleWriter::new(&Home::at(dir.path()).unwrap(), dedicated, path)
 }
 
+fn record(spec: WorkloadSpec) -> Workload {
+    Workload { host_number: 2, ..spec.into() }
+}
+
 fn workload(name: &str, grants: &[&str]) -> Workload {
-    let mut workload = Workload {
+    let mut spec = WorkloadSpec {
         name: name.to_owned(),
         pod_uid: format!("uid-{name}"),
-        host_number: 2,
         exposed: vec![ExposedPort { port: 80, protocol: "http".to_owned() }],
         grants: grants.iter().map(|text| grant::parse(text).unwrap()).collect(),
-        ..Workload::default()
+        ..WorkloadSpec::default()
     };
-    workload.guest.image = Some("busybox".to_owned());
-    workload
+    spec.guest.image = Some("busybox".to_owned());
+    record(spec)
 }
 
 /// Returns a dedicated workload that has a secret and calls `db`.
@@ -48,7 +51,11 @@ fn vault() -> Workload {
         parameters: [].into(),
         allows_app_credentials: false,
     };
-    Workload { is_dedicated: true, secrets: vec![secret], ..workload("vault", &["https://bank.test", "db"]) }
+    record(WorkloadSpec {
+        is_dedicated: true,
+        secrets: vec![secret],
+        ..workload("vault", &["https://bank.test", "db"]).spec
+    })
 }
 
 fn read(writer: &BundleWriter) -> nova_bundle::VerifiedBundle {
@@ -200,14 +207,14 @@ fn invalid_record_affects_no_other() {
 fn member(name: &str, network: &str, aliases: &[&str]) -> Workload {
     let aliases = aliases.iter().map(|alias| (*alias).to_owned()).collect();
     let membership = NetworkMembership { aliases, ..NetworkMembership::default() };
-    Workload { networks: [(network.to_owned(), membership)].into(), ..workload(name, &[]) }
+    record(WorkloadSpec { networks: [(network.to_owned(), membership)].into(), ..workload(name, &[]).spec })
 }
 
 #[test]
 fn network_stays_in_its_scope() {
-    let foreign = Workload { project: Some("bank".to_owned()), ..member("foreign", "a", &[]) };
+    let foreign = record(WorkloadSpec { project: Some("bank".to_owned()), ..member("foreign", "a", &[]).spec });
     let mut narrowed = member("narrowed", "a", &[]);
-    narrowed.networks.get_mut("a").unwrap().is_inbound_only = true;
+    narrowed.spec.networks.get_mut("a").unwrap().is_inbound_only = true;
     let all = [member("db", "b", &[]), member("store", "a", &["db"]), member("web", "a", &[]), foreign, narrowed];
 
     assert_eq!(callers(&preview("store", &all).unwrap(), "store"), ["web"]);
@@ -221,7 +228,7 @@ fn network_stays_in_its_scope() {
 #[test]
 fn network_alias_diverts_no_granted_host() {
     for text in ["api.example.com", "*.example.com", "*"] {
-        let web = Workload { grants: vec![grant::parse(text).unwrap()], ..member("web", "a", &[]) };
+        let web = record(WorkloadSpec { grants: vec![grant::parse(text).unwrap()], ..member("web", "a", &[]).spec });
         let all = [web, member("db", "a", &["api.example.com", "db.internal"])];
         assert_eq!(Vec::from_iter(nova_local::names::aliases(&all[0], &all[1], &all)), ["db", "db.internal"], "{text}");
     }
@@ -241,7 +248,7 @@ fn compiles_large_network() {
 #[test]
 fn checks_grants_to_new_workload() {
     let service = ServiceNames { name: "db".to_owned(), aliases: ["10.0.0.1".to_owned()].into(), ..Default::default() };
-    let db = Workload { service: Some(service), ..workload("db", &[]) };
+    let db = record(WorkloadSpec { service: Some(service), ..workload("db", &[]).spec });
     check(&db, &[]).unwrap();
     check(&db, &[&workload("web", &["db"])]).unwrap_err();
 }
@@ -316,18 +323,18 @@ fn refuses_wider_grant_beside_tools() {
 #[test]
 fn refuses_open_network_beside_tools() {
     let mut app = workload("app", &["http://server/mcp tools=read"]);
-    app.networks.insert("net".to_owned(), NetworkMembership::default());
+    app.spec.networks.insert("net".to_owned(), NetworkMembership::default());
     assert!(check(&app, &[]).unwrap_err().to_string().contains("the network net"));
 
-    app.networks.get_mut("net").unwrap().is_inbound_only = true;
+    app.spec.networks.get_mut("net").unwrap().is_inbound_only = true;
     check(&app, &[]).unwrap();
 }
 
 #[test]
 fn warns_of_open_network_beside_path() {
     let mut app = workload("app", &["GET http://server/a"]);
-    app.networks.insert("net".to_owned(), NetworkMembership::default());
-    let server = Workload { networks: app.networks.clone(), ..workload("server", &[]) };
+    app.spec.networks.insert("net".to_owned(), NetworkMembership::default());
+    let server = record(WorkloadSpec { networks: app.networks.clone(), ..workload("server", &[]).spec });
 
     let notes = rules::limits::warnings(&app, None, &[&app, &server]).concat();
     assert!(notes.contains("the network net allows calls that 'GET http://server/a' excludes"), "{notes}");

@@ -4,55 +4,34 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use nova_agent::guest::resource_limits;
 use nova_daemon::error_chain::format_error_chain;
 use nova_linux::rlimit::hard_limit;
-use nova_local::grant::{self, join};
+use nova_local::grant::join;
 use nova_local::home::StateError;
 use nova_local::host::file_limit::FileLimit;
+use nova_local::host::unit;
 use nova_local::rules::{self, peers};
-use nova_local::{compat, hints, names, profile, secret, volume};
-use nova_local_api::{Create, Created, Error, ErrorCode, EventKind, Notes, POD_UID_BYTES, Workload};
-use nova_model::MaxConnectionsError;
+use nova_local::{hints, names, pod, profile, secret, volume};
+use nova_local_api::{Create, Created, Error, ErrorCode, EventKind, Notes, Ownership, Workload, WorkloadSpec};
+use nova_model::ImageLaunch;
 use nova_proto::spec::Runtime;
 
-use super::node::{Node, blocking, failed_precondition, internal, placement};
+use super::node::{Node, blocking, failed_precondition, internal, invalid, placement};
 use super::{grants, inputs, remove};
 use crate::storage::{StateLock, profiles, records, shares, volumes};
 use crate::{bundle, ports};
 
-/// A new workload is invalid.
-#[derive(Debug, thiserror::Error)]
-enum SpecError {
-    #[error("invalid name {name:?}: {cause}")]
-    Name { name: String, cause: &'static str },
-    #[error("invalid pod UID: use {POD_UID_BYTES} random bytes in lower-case hexadecimal")]
-    PodUid,
-    #[error("only the node sets `damage`, `is_supervised` and `is_recording_approved`: omit them")]
-    NodeFields,
-    #[error("--rm conflicts with --restart: remove one")]
-    RemoveAndRestart,
-    #[error("invalid max_connections: {remedy}")]
-    MaxConnections { remedy: MaxConnectionsError },
-    #[error("invalid name of a credential")]
-    CredentialName,
-    #[error("each secret needs exactly one value")]
-    SecretValues,
-    #[error(transparent)]
-    Setting(#[from] compat::CheckError),
-    #[error(transparent)]
-    Grant(#[from] grant::GrantError),
-}
-
 pub(super) async fn create(node: &Arc<Node>, request: Create) -> Result<Created, Error> {
     node.defer_if_stopping().await;
-    validate(&request)?;
-    FileLimit::current().check(&request.workload)?;
+    let container = pod::check(&request.workload)?;
+    if !request.dry_run {
+        check_secret_values(&request)?;
+    }
 
-    let has_microvms = node.agent.node().guests.has_microvms();
-    if request.workload.runtime() == Runtime::Microvm && !has_microvms {
-        return Err(failed_precondition(
-            "the node was started before microVMs were available: run `nova node stop`, and repeat this command",
-        ));
+    check_host(node, &request.workload, &container)?;
+    if request.dry_run && request.workload.guest.image.is_none() {
+        return Ok(Created { workload: Workload::from(*request.workload), notes: Notes::new() });
     }
 
     // A predecessor that is due for removal does not keep the name.
@@ -69,8 +48,11 @@ pub(super) async fn create(node: &Arc<Node>, request: Create) -> Result<Created,
         return Ok(Created { workload: Workload::clone(&existing.workload()), notes: Notes::new() });
     }
 
-    let saving = Arc::clone(node);
-    let mut created = blocking(move || save(&saving, storage.state(), request)).await?;
+    let shared = Arc::clone(node);
+    if request.dry_run {
+        return blocking(move || plan(&shared, *request.workload, request.ownership.as_ref())).await;
+    }
+    let mut created = blocking(move || save(&shared, storage.state(), request)).await?;
 
     let entry = node.insert(created.workload.clone());
     node.emit(&entry, EventKind::Created);
@@ -81,93 +63,90 @@ pub(super) async fn create(node: &Arc<Node>, request: Create) -> Result<Created,
     Ok(created)
 }
 
-/// Checks the names that become paths, and the values that the compiler and the agent do not check.
-fn validate(Create { workload, secret_values, .. }: &Create) -> Result<(), SpecError> {
-    names::parse(&workload.name).map_err(|cause| SpecError::Name { name: workload.name.clone(), cause })?;
-    let id = hex::decode(&workload.pod_uid).unwrap_or_default();
-    let is_valid_id = id.len() == POD_UID_BYTES && hex::encode(id) == workload.pod_uid;
-    if !is_valid_id {
-        return Err(SpecError::PodUid);
-    }
-
-    let has_node_fields = workload.damage.is_some() || workload.is_supervised || workload.is_recording_approved;
-    if has_node_fields {
-        return Err(SpecError::NodeFields);
-    }
-    if workload.auto_remove && workload.guest.restart.is_some() {
-        return Err(SpecError::RemoveAndRestart);
-    }
-
-    if let Some(limit) = workload.max_connections {
-        nova_model::check_max_connections(limit).map_err(|remedy| SpecError::MaxConnections { remedy })?;
-    }
-
-    compat::check(workload)?;
-    for grant in &workload.grants {
-        grant::validate(grant)?;
-    }
-
-    let credentials: BTreeSet<_> = workload.secrets.iter().map(|secret| &secret.credential).collect();
-    if !credentials.iter().all(|name| nova_model::is_plain_name(name)) {
-        return Err(SpecError::CredentialName);
-    }
-    if !credentials.into_iter().eq(secret_values.keys()) {
-        return Err(SpecError::SecretValues);
+fn check_secret_values(request: &Create) -> Result<(), Error> {
+    let credentials: BTreeSet<_> = request.workload.secrets.iter().map(|secret| &secret.credential).collect();
+    if !credentials.into_iter().eq(request.secret_values.keys()) {
+        return Err(invalid("each secret needs exactly one value"));
     }
     Ok(())
 }
 
-/// Completes the record, checks it against the others, and writes it.
-fn save(
-    node: &Node,
-    lock: &StateLock,
-    Create { workload, secret_values, ownership, .. }: Create,
-) -> Result<Created, Error> {
+/// Checks that this daemon can provide the workload's isolation and limits.
+fn check_host(node: &Node, workload: &WorkloadSpec, container: &ImageLaunch) -> Result<(), Error> {
+    FileLimit::current().check(workload)?;
+
+    let cgroup = unit::container_cgroup(node.home.dir(), std::process::id());
+    if let Err(error) = resource_limits(container, workload.runtime(), cgroup.as_deref()) {
+        let remedy = "remove the limit, use a microVM, or run `nova doctor` for the cause";
+        return Err(failed_precondition(format!("{}: {error}: {remedy}", workload.name)));
+    }
+
+    if workload.runtime() == Runtime::Microvm && !node.agent.node().guests.has_microvms() {
+        return Err(failed_precondition(
+            "the node was started before microVMs were available: run `nova node stop`, and repeat this command",
+        ));
+    }
+    Ok(())
+}
+
+/// Writes the record of a new workload, after the other files that it needs.
+fn save(node: &Node, lock: &StateLock, request: Create) -> Result<Created, Error> {
+    let Created { mut workload, mut notes } = plan(node, *request.workload, request.ownership.as_ref())?;
+
+    profiles::prepare(&node.home, lock, &mut workload)?;
+    notes.extend(register_mounts(node, lock, &workload)?);
+    share_volumes(node, &workload)?;
+
+    write_record(node, &workload, &request.secret_values)?;
+    Ok(Created { workload, notes })
+}
+
+/// Makes the record for a spec, and checks it against the others. It writes nothing.
+fn plan(node: &Node, spec: WorkloadSpec, ownership: Option<&Ownership>) -> Result<Created, Error> {
     let home = &node.home;
-    let mut workload = *workload;
+    let mut workload = Workload::from(spec);
+
     let others: Vec<_> = node.entries().iter().map(|entry| entry.workload()).collect();
     let others: Vec<&Workload> = others.iter().map(Arc::as_ref).collect();
     check_unique(node, &workload, &others)?;
-    secret::check_files(&workload, &others)?;
+
+    let other_specs: Vec<_> = others.iter().map(|other| &other.spec).collect();
+    secret::check_files(&workload, &other_specs)?;
 
     let image = profile::image_of(&workload)?;
     if workload.image_name.is_empty() {
-        workload.image_name = profile::image_name(home, &image);
+        workload.spec.image_name = profile::image_name(home, &image);
     }
     if home.images().find(image.as_str()).map_err(StateError::Io)?.is_none() {
         let message = format!("the image {} is not in the store: pull it again", workload.image_name);
         return Err(Error::new(ErrorCode::NotFound, message));
     }
-    if let Some(ownership) = &ownership {
-        volume::apply_ownership(home, ownership, &mut workload)?;
+    if let Some(ownership) = ownership {
+        volume::apply_ownership(home, ownership, &mut workload.spec)?;
     }
 
     workload.created_at = nova_agent::history::now_ms();
     peers::infer_ports(&mut workload, &others);
     ports::assign_address(&node.allocation, &mut workload, &others)?;
-    ports::choose_published(&mut workload.published, &others)?;
+    ports::choose_published(&mut workload.spec.published, &others)?;
 
     let snapshot = node.snapshot();
     let mut all = snapshot.all();
     placement(&workload)?;
     volume::check_sharing(home, &workload)?;
     bundle::check(&workload, &all)?;
-    profiles::prepare(home, lock, &mut workload)?;
+    profiles::select(home, &mut workload)?;
 
     all.push(&workload);
     let mut notes = describe_grants(&workload, &all);
     notes.extend(rules::limits::warnings(&workload, None, &all));
     notes.extend(FileLimit::current().warning(&workload));
     notes.extend(ulimit_warnings(&workload));
-    notes.extend(register_mounts(node, lock, &workload)?);
-    share_volumes(node, &workload, &others)?;
-
-    write_record(node, &workload, &secret_values)?;
     Ok(Created { workload, notes })
 }
 
-fn check_unique(node: &Node, workload: &Workload, others: &[&Workload]) -> Result<(), Error> {
-    let Workload { name, pod_uid, secrets, .. } = workload;
+fn check_unique(node: &Node, workload: &WorkloadSpec, others: &[&Workload]) -> Result<(), Error> {
+    let WorkloadSpec { name, pod_uid, secrets, .. } = workload;
     let mut other_secrets = others.iter().flat_map(|other| &other.secrets);
 
     let message = if let Some(existing) = others.iter().find(|other| other.name == *name) {
@@ -198,7 +177,8 @@ fn register_mounts(node: &Node, lock: &StateLock, workload: &Workload) -> Result
 }
 
 /// Makes a directory of each new volume that several workloads mount. They take turns on an existing disk.
-fn share_volumes(node: &Node, workload: &Workload, others: &[&Workload]) -> Result<(), Error> {
+fn share_volumes(node: &Node, workload: &Workload) -> Result<(), Error> {
+    let others: Vec<_> = node.entries().iter().map(|entry| entry.workload()).collect();
     let Some(images) = &node.agent.node().images else { return Ok(()) };
     for name in workload.guest.mounts.iter().filter_map(|mount| mount.volume.as_deref()) {
         if others.iter().any(|other| !other.is_removed && volume::mounts_of(other, name).next().is_some()) {
@@ -271,10 +251,4 @@ fn describe_grants(workload: &Workload, all: &[&Workload]) -> Notes {
         notes.push(format!("existing grants let these workloads call {}: {}", workload.name, join(callers, ", ")));
     }
     notes
-}
-
-impl From<SpecError> for Error {
-    fn from(error: SpecError) -> Self {
-        Self::new(ErrorCode::InvalidArgument, format_error_chain(&error))
-    }
 }

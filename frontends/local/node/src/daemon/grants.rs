@@ -49,7 +49,7 @@ fn insert_networks(
     all: &[&Workload],
 ) -> Result<(), Error> {
     for (name, membership) in networks {
-        workload.networks.entry(name).or_insert(membership);
+        workload.spec.networks.entry(name).or_insert(membership);
     }
 
     let others: Vec<_> = all.iter().copied().filter(|other| other.pod_uid != workload.pod_uid).collect();
@@ -102,7 +102,7 @@ async fn activate_ports(node: &Node, entry: &Entry) -> Result<(), Error> {
 fn insert_grants(workload: &mut Workload, grants: Vec<Grant>, all: &[&Workload]) -> Result<(), Error> {
     for grant in grants {
         if !workload.grants.contains(&grant) {
-            workload.grants.push(grant);
+            workload.spec.grants.push(grant);
         }
     }
 
@@ -131,8 +131,8 @@ pub(super) async fn revoke(node: &Node, RevokeGrants { id, grants, networks }: R
 
 /// Never fails, since a revocation must not depend on the validity of the remaining grants.
 fn delete_grants(workload: &mut Workload, grants: &[Grant], with_networks: bool) -> Result<(), Error> {
-    workload.grants.retain(|grant| !grants.contains(grant));
-    for membership in workload.networks.values_mut() {
+    workload.spec.grants.retain(|grant| !grants.contains(grant));
+    for membership in workload.spec.networks.values_mut() {
         membership.is_inbound_only |= with_networks;
     }
     Ok(())

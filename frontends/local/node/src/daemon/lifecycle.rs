@@ -46,7 +46,7 @@ pub(super) async fn start(node: &Arc<Node>, request: Start) -> Result<Notes, Err
 }
 
 fn enable_attach(workload: &mut Workload, _all: &[&Workload]) -> Result<(), Error> {
-    workload.guest.attach = true;
+    workload.spec.guest.attach = true;
     Ok(())
 }
 

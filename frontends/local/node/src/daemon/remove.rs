@@ -94,7 +94,7 @@ async fn check_fetched(node: &Node, entry: &Entry) -> Result<(), Error> {
 }
 
 fn keep(workload: &mut Workload, _all: &[&Workload]) -> Result<(), Error> {
-    workload.auto_remove = false;
+    workload.spec.auto_remove = false;
     workload.was_kept = true;
     Ok(())
 }

@@ -94,7 +94,7 @@ impl Connection {
 
     async fn create(&mut self, node: &Arc<Node>, call: Create) -> io::Result<()> {
         let id = call.workload.pod_uid.clone();
-        let is_provisional = call.is_provisional;
+        let is_provisional = call.is_provisional && !call.dry_run;
 
         let result = create::create(node, call).await;
         let is_created = result.is_ok();

@@ -105,7 +105,7 @@ pub(crate) fn may_change(home: &Home, workload: &Workload) -> bool {
 pub(crate) fn enforce(home: &Home, lock: &StateLock, workload: &mut Workload) -> Result<(), ProfileError> {
     if workload.is_recording_approved {
         workload.is_recording_approved = false;
-        workload.guest.record_syscalls = false;
+        workload.spec.guest.record_syscalls = false;
         workload.is_supervised = false;
     }
 

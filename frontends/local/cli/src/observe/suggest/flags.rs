@@ -6,7 +6,7 @@ use anyhow::{bail, ensure};
 use nova_engine::engine::Policy;
 use nova_engine::explain::{ForecastVerdict, forecast};
 use nova_local::{names, rules};
-use nova_local_api::{Destination, Grant, HTTP_PORT, HTTPS_PORT, Workload};
+use nova_local_api::{Destination, Grant, HTTP_PORT, HTTPS_PORT, Workload, WorkloadSpec};
 use nova_local_client::network::KnownProxies;
 
 use super::calls::{Call, CallLog};
@@ -73,7 +73,7 @@ pub(super) fn suggest(
 
 /// Returns a workload without grants, in place of one that has been removed.
 pub(super) fn stand_in(name: &str, pod_uid: &str) -> Workload {
-    Workload { name: name.to_owned(), pod_uid: pod_uid.to_owned(), ..Workload::default() }
+    Workload::from(WorkloadSpec { name: name.to_owned(), pod_uid: pod_uid.to_owned(), ..WorkloadSpec::default() })
 }
 
 fn allows(policy: &Policy, call: &Call) -> bool {
@@ -147,7 +147,7 @@ impl Draft {
 
     fn granted(&self) -> Workload {
         let mut workload = self.workload.clone();
-        workload.grants.extend(self.added());
+        workload.spec.grants.extend(self.added());
         workload
     }
 

@@ -322,7 +322,7 @@ fn leaves_out_risky_flags() {
 
     let mut web = flags::stand_in("web", "1");
     let secret = json!({"credential": "k", "variable": "K", "hosts": ["a.test"], "headers": ["a"], "parameters": []});
-    web.secrets.push(serde_json::from_value(secret).unwrap());
+    web.spec.secrets.push(serde_json::from_value(secret).unwrap());
 
     let suggestion = flags::suggest(web.clone(), vec![web], Default::default(), log_of(&records)).unwrap();
     assert_eq!(suggestion.flags, ["--allow 'DELETE https://a.test/repos/1/2'"]);
@@ -400,7 +400,7 @@ fn leaves_out_other_paths_of_mcp_server() {
     let records = ["POST /messages", "GET /status"].map(call);
 
     let mut web = flags::stand_in("web", "1");
-    web.grants.push(nova_local::grant::parse("https://a.test/mcp tools=read").unwrap());
+    web.spec.grants.push(nova_local::grant::parse("https://a.test/mcp tools=read").unwrap());
 
     let suggestion = flags::suggest(web.clone(), vec![web], Default::default(), log_of(&records)).unwrap();
     assert_eq!(suggestion.flags, ["--allow 'GET https://a.test/status'"]);

@@ -177,7 +177,7 @@ impl Top {
             let state = status.state;
             let stats = self.model.stats(&workload.pod_uid, now.saturating_sub(workload.created_at / 1000));
             if state.is_active() || stats.inbound_per_s + stats.outbound_per_s > 0.0 {
-                self.rows.push(Row { name: workload.name, status: ps::describe(&state), state, stats });
+                self.rows.push(Row { name: workload.spec.name, status: ps::describe(&state), state, stats });
             }
         }
 

@@ -1,4 +1,4 @@
-//! The record of a workload.
+//! The settings of a workload that a client chooses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,26 +14,20 @@ use crate::{Destination, Grant, Scope, WorkloadRef};
 pub const TENANT: &str = "local";
 /// The random bytes of a pod UID, which is their hexadecimal form.
 pub const POD_UID_BYTES: usize = 6;
-/// The start of the SPIFFE ID of every forward.
-pub const FORWARD_IDENTITY_PREFIX: &str = "spiffe://port-forward/";
 
 /// Names and values that clients attach to a workload. They have no meaning to the node.
 pub type Labels = BTreeMap<String, String>;
 
-/// A workload with one pod.
+/// A client's description of a workload with one pod.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Workload {
+pub struct WorkloadSpec {
     /// The workload ID in rules and audit records. It is unique on the node.
     pub name: String,
     /// Chosen at random by the client, and never reused, unlike the name.
     pub pod_uid: String,
     /// The client's own metadata.
     pub labels: Labels,
-    /// Unix milliseconds. Set by the node.
-    pub created_at: u64,
-    /// The last two bytes of the workload address. Set by the node.
-    pub host_number: u16,
     /// The image as the user named it. `guest.image` is its ID.
     pub image_name: String,
     /// The container and its runtime.
@@ -45,17 +39,11 @@ pub struct Workload {
     /// Maximum number of open connections in both directions. `None` selects the default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_connections: Option<u64>,
-    /// Running `nova port-forward` commands. Only the node knows them.
-    #[serde(skip)]
-    pub forwards: Vec<Forward>,
     /// The destinations that it may reach.
     pub grants: Vec<Grant>,
     /// Its networks, by name. A name is local to its project, or to the workloads of `nova run`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub networks: BTreeMap<String, NetworkMembership>,
-    /// TCP ports besides `exposed`, which only workloads on its networks can reach. Set by the node.
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    pub network_ports: BTreeSet<u16>,
     /// Whether it can have no grants, networks, published ports or callers.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_offline: bool,
@@ -63,28 +51,16 @@ pub struct Workload {
     pub secrets: Vec<Secret>,
     /// Names and wildcards whose denials the user expects. They are logged, but commands do not report them unasked.
     pub ignored_hosts: BTreeSet<String>,
-    /// Whether the syscall supervisor records or enforces its syscalls. Set by the node.
-    pub is_supervised: bool,
-    /// Whether it stops recording at its next start, because its image has since got a profile.
-    pub is_recording_approved: bool,
     /// Whether it has a supervisor of its own.
     pub is_dedicated: bool,
     /// Whether it is removed when it exits.
     pub auto_remove: bool,
-    /// Whether the node has cleared `auto_remove`, because the workload exited with unfetched work.
-    pub was_kept: bool,
     /// The Compose project that it belongs to.
     pub project: Option<String>,
     /// Its names within that project, or further names among the workloads of `nova run`.
     pub service: Option<ServiceNames>,
     /// Hash of the Compose service that it was created from.
     pub service_hash: Option<String>,
-    /// Set while it is being removed, so that an interrupted removal is finished later.
-    #[serde(skip)]
-    pub is_removed: bool,
-    /// Why its record cannot be used. It then has no grants.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub damage: Option<String>,
 }
 
 /// The host names of a service within its project, in canonical form.
@@ -106,7 +82,7 @@ pub struct ServiceNames {
 pub struct NetworkMembership {
     /// Canonical host names that only the other members have for it.
     pub aliases: BTreeSet<String>,
-    /// See [`Workload::is_internal`].
+    /// See [`WorkloadSpec::is_internal`].
     pub is_internal: bool,
     /// Whether its own calls to the other members still need grants.
     pub is_inbound_only: bool,
@@ -167,35 +143,6 @@ pub struct WatchedFile {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LabelSelector(pub BTreeMap<String, Option<String>>);
 
-/// Access to some ports of one workload, for the holder of one certificate.
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
-pub struct Forward {
-    /// `forward-` and a random suffix. It names the CA, the rules and the ports.
-    pub name: String,
-    /// The SPIFFE ID in the client certificate.
-    pub identity: String,
-    /// The certificate's issuer.
-    pub ca_pem: String,
-    /// The added ports.
-    pub ports: Vec<ForwardedPort>,
-}
-
-/// An mTLS port that is added to the workload.
-#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
-pub struct ForwardedPort {
-    /// Unique within the workload. It equals `target` unless that number is taken.
-    pub number: u16,
-    /// The port of the app.
-    pub target: u16,
-}
-
-impl Forward {
-    /// Returns the ports with their names in rules.
-    pub fn named_ports(&self) -> impl Iterator<Item = (String, &ForwardedPort)> {
-        self.ports.iter().map(|port| (format!("{}-{}", self.name, port.target), port))
-    }
-}
-
 impl Secret {
     /// Returns whether `to` names one of its hosts exactly. A wildcard never carries a secret.
     pub fn is_for(&self, to: &Destination) -> bool {
@@ -227,7 +174,7 @@ impl ExposedPort {
     }
 }
 
-impl Workload {
+impl WorkloadSpec {
     /// Returns the runtime that `--isolation` selected.
     pub fn runtime(&self) -> Runtime {
         self.guest.runtime.unwrap_or_default()
@@ -236,11 +183,6 @@ impl Workload {
     /// Returns whether it runs the image with this ID.
     pub fn has_image(&self, image: &ImageDigest) -> bool {
         self.guest.image.as_deref() == Some(image.as_str())
-    }
-
-    /// Returns whether it runs under an approved syscall profile.
-    pub fn is_enforced(&self) -> bool {
-        self.is_supervised && !self.guest.record_syscalls
     }
 
     /// Returns its name within its project, or among the workloads of `nova run`.
@@ -282,17 +224,6 @@ impl Workload {
         self.grants.iter().any(|grant| matches!(&grant.to, Destination::Workload(to) if to.project(own) == own))
     }
 
-    /// Returns its exposed ports, and then its network ports.
-    pub fn offered_ports(&self) -> impl Iterator<Item = ExposedPort> {
-        let inferred = self.network_ports.iter().map(|&port| ExposedPort { port, protocol: "tcp".to_owned() });
-        self.exposed.iter().cloned().chain(inferred).filter(|_| !self.is_offline)
-    }
-
-    /// Returns whether `port` is one of [`Self::offered_ports`].
-    pub fn offers(&self, port: u16) -> bool {
-        self.offered_ports().any(|offered| offered.port == port)
-    }
-
     /// Returns the host paths that it can write to.
     pub fn writable_shares(&self) -> impl Iterator<Item = &Path> {
         let writable = self.guest.mounts.iter().filter(|mount| !mount.read_only);
@@ -317,5 +248,11 @@ impl Workload {
     /// Returns the published ports with their names in rules.
     pub fn named_published(&self) -> impl Iterator<Item = (String, &PublishedPort)> {
         self.published.iter().enumerate().map(|(index, port)| (format!("published-{index}"), port))
+    }
+}
+
+impl AsRef<Self> for WorkloadSpec {
+    fn as_ref(&self) -> &Self {
+        self
     }
 }
