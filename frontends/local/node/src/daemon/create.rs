@@ -81,7 +81,7 @@ fn check_host(node: &Node, workload: &WorkloadSpec, container: &ImageLaunch) -> 
         return Err(failed_precondition(format!("{}: {error}: {remedy}", workload.name)));
     }
 
-    if workload.runtime() == Runtime::Microvm && !node.agent.node().guests.has_microvms() {
+    if workload.runtime() == Runtime::Microvm && !node.agent.has_microvms() {
         return Err(failed_precondition(
             "the node was started before microVMs were available: run `nova node stop`, and repeat this command",
         ));
@@ -179,10 +179,9 @@ fn register_mounts(node: &Node, lock: &StateLock, workload: &Workload) -> Result
 /// Makes a directory of each new volume that several workloads mount. They take turns on an existing disk.
 fn share_volumes(node: &Node, workload: &Workload) -> Result<(), Error> {
     let others: Vec<_> = node.entries().iter().map(|entry| entry.workload()).collect();
-    let Some(images) = &node.agent.node().images else { return Ok(()) };
     for name in workload.guest.mounts.iter().filter_map(|mount| mount.volume.as_deref()) {
         if others.iter().any(|other| !other.is_removed && volume::mounts_of(other, name).next().is_some()) {
-            images.share_volume(name).map_err(|error| internal(format_error_chain(&error)))?;
+            node.agent.share_volume(name).map_err(|error| internal(format_error_chain(&error)))?;
         }
     }
 

@@ -108,7 +108,7 @@ impl Guard<'_> {
             && let Some(entry) = sample.culprit_since(last).and_then(|id| self.node.find(id))
         {
             let _ = disk::create_marker(&self.node.home, &tracker::disk_full_marker(self.node, &entry));
-            if self.node.agent.pods().kill(&entry.id).is_ok() {
+            if self.node.agent.kill(&entry.id).is_ok() {
                 tracing::warn!(workload = entry.name, "killed the workload, which was filling the disk");
             }
         }

@@ -2,7 +2,6 @@
 
 use std::fs::File;
 
-use nova_agent::pods::FileGuest;
 use nova_local::home::{StateError, create_private_dir};
 use nova_local_api::{Console, Error, OpenFiles, State};
 use tokio::sync::oneshot;
@@ -50,7 +49,7 @@ async fn serve_inactive(node: &Node, entry: &Entry, client: oneshot::Sender<Leas
         File::create(node.home.unstarted_marker(&entry.id)).map_err(StateError::Io)?;
     }
 
-    let mut guest = FileGuest::new(node.agent.node(), placement(&workload)?);
+    let mut guest = node.agent.file_guest(placement(&workload)?);
     let started = Box::pin(guest.start()).await;
 
     if let Ok(socket) = &started {

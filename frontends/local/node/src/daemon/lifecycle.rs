@@ -94,7 +94,7 @@ async fn drain(node: &Node, entry: &Entry) {
         return;
     }
 
-    if node.agent.pods().drain(&entry.id).is_ok() {
+    if node.agent.drain(&entry.id).is_ok() {
         entry.wait_for_pod(|pod| pod.phase == Phase::Stopped).await;
     }
     tracker::refresh(node, entry);
@@ -148,7 +148,7 @@ async fn publish_and_place(node: &Arc<Node>, entry: &Arc<Entry>, wait_for_attach
     let generation = entry.status().generation;
     node.place(entry)?;
     if entry.pod.get().is_some() {
-        node.agent.pods().restart(&entry.id, wait_for_attach).map_err(internal)?;
+        node.agent.restart(&entry.id, wait_for_attach).map_err(internal)?;
     }
 
     tracker::track(node, entry);

@@ -82,8 +82,8 @@ fn empty_trash(home: &Home) {
 
 /// Kills all processes of a node whose state directory was deleted, since no command can reach them any more.
 fn abort(node: &Node) -> ! {
-    let guests = node.pod_statuses().into_iter().flat_map(|pod| pod.pids).map(|(_, pid)| pid);
-    let supervisors = node.agent.node().supervisors.status().into_iter().map(|supervisor| supervisor.pid);
+    let guests = node.agent.pod_statuses().into_iter().flat_map(|pod| pod.pids).map(|(_, pid)| pid);
+    let supervisors = node.agent.supervisors().into_iter().map(|supervisor| supervisor.pid);
 
     for pid in guests.chain(supervisors).filter(|pid| *pid != 0) {
         let _ = kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL);

@@ -11,6 +11,7 @@
 //! held while waiting for a supervisor or a guest. Guests and supervisors outlive the daemon, and the next one adopts
 //! them.
 
+mod agent;
 mod create;
 mod disk_guard;
 mod entry;
@@ -24,6 +25,8 @@ mod publisher;
 mod remove;
 mod secrets;
 mod server;
+#[cfg(test)]
+mod tests;
 mod tracker;
 
 use std::convert::Infallible;
@@ -103,7 +106,11 @@ async fn serve(home: &Home, pid_file: &File) -> Result<(), RunError> {
     let mut embedded = None;
     let source = async |agent: &Arc<Agent>| {
         embedded = Some(Arc::clone(agent));
-        start(&Arc::new(Node::new(home, allocation, agent)), listener, pid_file.try_clone()?)
+        let node = Arc::new(Node::new(home, allocation, Arc::<Agent>::clone(agent)));
+
+        let tasks = start(&node, listener, pid_file.try_clone()?)?;
+        disk_guard::spawn(&node)?;
+        Ok::<_, RunError>(tasks)
     };
     nova_agent::app::run_with(options, source).await?;
 
@@ -118,14 +125,13 @@ fn start(node: &Arc<Node>, listener: UnixListener, pid_file: File) -> Result<Joi
     for workload in records::all(&node.home).map_err(|cause| RunError::Records { cause })? {
         restore(node, workload);
     }
-    for pod in node.pod_statuses() {
+    for pod in node.agent.pod_statuses() {
         if node.find(&pod.pod_uid).is_none() {
-            node.agent.pods().remove(&pod.pod_uid);
+            node.agent.remove(&pod.pod_uid);
         }
     }
 
     node.write_initial_inputs();
-    disk_guard::spawn(node)?;
 
     let mut tasks = JoinSet::new();
     tasks.spawn(maintenance::run(Arc::clone(node), pid_file));
@@ -140,9 +146,9 @@ fn restore(node: &Arc<Node>, workload: Workload) {
     let workload = entry.workload();
 
     // A power failure can lose the agent's record of a pod, and a stored placement can have the ports of forwards.
-    let was_started = node.agent.pods().status_of(&id).is_some() || node.home.was_started(&id);
+    let was_started = node.agent.watch(&id).is_some() || node.home.was_started(&id);
     if workload.is_removed {
-        node.agent.pods().remove(&id);
+        node.agent.remove(&id);
     } else if was_started
         && workload.damage.is_none()
         && let Err(error) = node.place(&entry)

@@ -7,15 +7,15 @@ use std::thread::Thread;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use nova_agent::Placement;
 use nova_agent::history::now_ms;
-use nova_agent::pods::PodStatus;
-use nova_agent::{Agent, Placement};
 use nova_local::home::Home;
 use nova_local::{names, pod};
 use nova_local_api::{Error, ErrorCode, Event, EventKind, Notes, Request, Workload, WorkloadStatus};
 use nova_model::spec::Validator;
 use tokio::sync::{Notify, OwnedMutexGuard, Semaphore, broadcast, watch};
 
+use super::agent::NodeAgent;
 use super::entry::Entry;
 use super::inputs::Snapshot;
 use super::publisher::Publisher;
@@ -37,7 +37,7 @@ const MAX_STORAGE_CALLS: usize = 64;
 pub(super) struct Node {
     pub(super) home: Home,
     pub(super) allocation: Allocation,
-    pub(super) agent: Arc<Agent>,
+    pub(super) agent: Arc<dyn NodeAgent>,
     pub(super) shared: Arc<Publisher>,
     pub(super) events: broadcast::Sender<Event>,
     /// Notified when a client subscribes to events.
@@ -74,12 +74,12 @@ struct Tombstone {
 }
 
 impl Node {
-    pub(super) fn new(home: &Home, allocation: Allocation, agent: &Arc<Agent>) -> Self {
+    pub(super) fn new(home: &Home, allocation: Allocation, agent: Arc<dyn NodeAgent>) -> Self {
         Self {
             home: home.clone(),
             allocation,
-            agent: Arc::clone(agent),
-            shared: Arc::new(Publisher::new(home, agent, None)),
+            shared: Arc::new(Publisher::new(home, &agent, None)),
+            agent,
             events: broadcast::Sender::new(MAX_EVENTS),
             subscribed: Notify::new(),
             disk_guard: OnceLock::new(),
@@ -140,10 +140,6 @@ impl Node {
         let _no_subscribers = self.events.send(event);
     }
 
-    pub(super) fn pod_statuses(&self) -> Vec<PodStatus> {
-        self.agent.pods().status()
-    }
-
     /// Gives the agent the current record. A new pod boots, and an existing one keeps its state.
     pub(super) fn place(&self, entry: &Entry) -> Result<(), Error> {
         let workload = entry.workload();
@@ -152,7 +148,7 @@ impl Node {
         }
 
         if !self.agent.is_shutting_down() {
-            self.agent.pods().place(placement(&workload)?);
+            self.agent.place(placement(&workload)?);
         }
         Ok(())
     }

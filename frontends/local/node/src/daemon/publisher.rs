@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use nova_agent::{Agent, SupervisorStatus, shared_name};
+use nova_agent::{SupervisorStatus, shared_name};
 use nova_local::admin;
 use nova_local::home::Home;
 use nova_local_api::{Error, ErrorCode, TENANT};
@@ -15,6 +15,7 @@ use nova_proto::ids::{InvalidIdError, TenantId, WorkloadId, WorkloadKey};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
+use super::agent::NodeAgent;
 use super::inputs::{InputError, InputVersion, InputWriter, Snapshot};
 
 /// Interval between checks that an awaited supervisor still has a process.
@@ -27,7 +28,7 @@ const MAX_BATCH_DELAY: Duration = Duration::from_secs(1);
 /// The publisher for one supervisor.
 pub(super) struct Publisher {
     home: Home,
-    agent: Arc<Agent>,
+    agent: Arc<dyn NodeAgent>,
     /// The name of the workload, for a dedicated supervisor.
     dedicated: Option<String>,
     /// The number of calls of [`Self::invalidate`].
@@ -41,7 +42,7 @@ pub(super) struct Publisher {
 }
 
 impl Publisher {
-    pub(super) fn new(home: &Home, agent: &Arc<Agent>, dedicated: Option<&str>) -> Self {
+    pub(super) fn new(home: &Home, agent: &Arc<dyn NodeAgent>, dedicated: Option<&str>) -> Self {
         Self {
             home: home.clone(),
             agent: Arc::clone(agent),
@@ -146,7 +147,7 @@ impl Publisher {
         };
 
         tokio::select! {
-            result = self.agent.node().table.activate_bundle(key.as_ref(), serial) => {
+            result = self.agent.activate_bundle(key, serial) => {
                 result.map_err(|error| self.unavailable(&format!("rejected its rules: {error}; run `nova doctor`")))
             }
             result = self.watch_process() => result,
@@ -186,7 +187,7 @@ impl Publisher {
             Some(workload) => format!("{workload}.{TENANT}"),
             None => shared_name(0),
         };
-        self.agent.node().supervisors.status().into_iter().find(|supervisor| supervisor.name == name)
+        self.agent.supervisors().into_iter().find(|supervisor| supervisor.name == name)
     }
 
     fn unavailable(&self, problem: &str) -> Error {

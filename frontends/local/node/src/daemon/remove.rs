@@ -33,7 +33,7 @@ pub(super) async fn remove(node: &Arc<Node>, request: Remove) -> Result<Notes, E
     if must_check && was_active {
         // The workload keeps running if this fails. It can write more until it is dead, hence the second check.
         check_fetched(node, &entry).await?;
-        if node.agent.pods().kill(&entry.id).is_ok() {
+        if node.agent.kill(&entry.id).is_ok() {
             entry.wait_for_pod(|pod| pod.phase == Phase::Stopped).await;
         }
     } else if !must_check && (request.force || request.discard) {
@@ -168,7 +168,7 @@ async fn mark_removed(node: &Node, entry: &Entry) -> Result<(), Error> {
     blocking(move || Ok(records::set_removed(&home, &workload, true)?)).await?;
 
     entry.set_workload(removed);
-    node.agent.pods().remove(&entry.id);
+    node.agent.remove(&entry.id);
     Ok(())
 }
 

@@ -25,7 +25,7 @@ const EXIT_KILLED: u8 = 137;
 
 /// Begins to follow the workload's pod, if it has a new one.
 pub(super) fn track(node: &Arc<Node>, entry: &Arc<Entry>) {
-    let pod = node.agent.pods().watch(&entry.id);
+    let pod = node.agent.watch(&entry.id);
     if let Some(pod) = pod
         && entry.pod.set(pod.clone()).is_ok()
     {
@@ -146,7 +146,7 @@ fn state_of(pod: &PodStatus, container: &ContainerStatus) -> State {
 
 /// Returns the supervisor's reason for rejecting the pod's endpoint, or for failing to open one of its ports.
 fn supervisor_problem(node: &Node, pod: &PodStatus) -> Option<String> {
-    let reports = node.agent.node().table.statuses(&pod.pod_uid, pod.generation);
+    let reports = node.agent.endpoint_statuses(pod);
     let mut statuses = reports.into_iter().filter(|report| report.live).filter_map(|report| report.status);
 
     let status = statuses.find(|status| {
