@@ -33,6 +33,15 @@ macro_rules! calls {
             )*
         }
 
+        impl Request {
+            /// Returns the name of the call.
+            pub fn op(&self) -> &'static str {
+                match self {
+                    $(Self::$call(_) => $op,)*
+                }
+            }
+        }
+
         $(
             impl From<$call> for Request {
                 fn from(call: $call) -> Self {

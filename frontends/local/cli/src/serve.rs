@@ -81,6 +81,10 @@ pub(crate) struct ServeArgs {
 }
 
 pub(crate) fn run(home: &Home, args: &ServeArgs) -> anyhow::Result<()> {
+    if std::env::var_os("RUST_LOG").is_some() {
+        nova_daemon::logging::init()?;
+    }
+
     let node = node::local(home);
     let widest = args.widest_workload(&node)?;
     let ceiling = args.to_ceiling(&node, &widest)?;

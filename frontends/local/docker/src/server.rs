@@ -195,6 +195,7 @@ impl Server {
             }
         }
 
+        tracing::debug!("subscribed to the node's events");
         Ok(Some(reply.connection))
     }
 
@@ -215,6 +216,7 @@ impl Server {
 
     fn record_event(&self, Event { time, id, name, kind, .. }: Event) -> Result<(), ServeError> {
         let Some(container) = self.containers.get(&id) else { return Ok(()) };
+        tracing::debug!(container = container.name, workload = name, event = ?kind, "container event");
         self.events.push(ContainerEvent { time, container: Arc::clone(&container), kind: kind.clone() });
 
         if kind == EventKind::Removed {

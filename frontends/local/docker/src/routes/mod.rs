@@ -22,7 +22,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{Method, StatusCode, Uri};
-use axum::middleware::map_request;
+use axum::middleware::{Next, from_fn, map_request};
 use axum::response::Response;
 use axum::routing::{MethodFilter, on};
 use futures_util::StreamExt;
@@ -91,7 +91,18 @@ pub(crate) fn router(server: Arc<Server>) -> Router {
     let router = router.fallback(fallback).method_not_allowed_fallback(fallback).with_state(server);
 
     // A router's own layers run after it has chosen the route.
-    Router::new().fallback_service(router).layer(map_request(strip_version))
+    Router::new().fallback_service(router).layer(map_request(strip_version)).layer(from_fn(log_request))
+}
+
+/// Logs no query, header, body or error message, since these can have build arguments, logins and variables.
+async fn log_request(request: axum::extract::Request, next: Next) -> Response {
+    let method = request.method().clone();
+    let path = request.uri().path().to_owned();
+    tracing::debug!(%method, path, "received a request");
+
+    let response = next.run(request).await;
+    tracing::debug!(%method, path, status = response.status().as_u16(), "responded");
+    response
 }
 
 async fn call(handler: Handler, server: Arc<Server>, request: Request) -> Result<Response> {

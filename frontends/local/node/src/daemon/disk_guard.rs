@@ -97,6 +97,7 @@ impl Guard<'_> {
     }
 
     fn kill_fastest_growing(&mut self, free: u64) {
+        tracing::debug!(resource = ?self.resource, free, "the disk is low, so measuring the workloads");
         let mut sample = Sample { usage: BTreeMap::new(), free };
         for entry in self.node.entries().iter().filter(|entry| entry.is_active()) {
             let workload = entry.workload();

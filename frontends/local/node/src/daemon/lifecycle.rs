@@ -94,6 +94,7 @@ async fn drain(node: &Node, entry: &Entry) {
         return;
     }
 
+    tracing::debug!(workload = entry.name, "stopping the workload");
     if node.agent.drain(&entry.id).is_ok() {
         entry.wait_for_pod(|pod| pod.phase == Phase::Stopped).await;
     }
@@ -133,6 +134,7 @@ async fn boot(node: &Arc<Node>, entry: &Arc<Entry>, wait_for_attach: bool) -> Re
 }
 
 async fn publish_and_place(node: &Arc<Node>, entry: &Arc<Entry>, wait_for_attach: bool) -> Result<Notes, Error> {
+    tracing::debug!(workload = entry.name, "publishing the rules before the boot");
     // Rules and identities come first, so that a guest never runs without them.
     let notes = entry.unless_stopped(node.publish(entry)).await??;
     if node.agent.is_shutting_down() {

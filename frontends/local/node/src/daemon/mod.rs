@@ -127,6 +127,7 @@ fn start(node: &Arc<Node>, listener: UnixListener, pid_file: File) -> Result<Joi
     }
     for pod in node.agent.pod_statuses() {
         if node.find(&pod.pod_uid).is_none() {
+            tracing::debug!(pod_uid = pod.pod_uid, "removing a pod that has no record");
             node.agent.remove(&pod.pod_uid);
         }
     }
@@ -147,10 +148,13 @@ fn restore(node: &Arc<Node>, workload: Workload) {
 
     // A power failure can lose the agent's record of a pod, and a stored placement can have the ports of forwards.
     let was_started = node.agent.watch(&id).is_some() || node.home.was_started(&id);
+    let is_damaged = workload.damage.is_some();
+    tracing::debug!(workload = workload.name, was_started, is_removed = workload.is_removed, is_damaged, "restoring");
+
     if workload.is_removed {
         node.agent.remove(&id);
     } else if was_started
-        && workload.damage.is_none()
+        && !is_damaged
         && let Err(error) = node.place(&entry)
     {
         tracing::warn!(workload = workload.name, %error, "failed to restore the workload");

@@ -135,6 +135,7 @@ impl Node {
     }
 
     pub(super) fn emit(&self, entry: &Entry, kind: EventKind) {
+        tracing::debug!(workload = entry.name, pod_uid = entry.id, event = ?kind, "workload event");
         let labels = entry.workload().labels.clone();
         let event = Event { time: now_ms(), id: entry.id.clone(), name: entry.name.clone(), labels, kind };
         let _no_subscribers = self.events.send(event);
@@ -161,6 +162,7 @@ impl Node {
     /// Never returns if the node is stopping. The client then repeats its call with the next daemon.
     pub(super) async fn defer_if_stopping(&self) {
         if *self.is_stopping.borrow() || self.agent.is_shutting_down() {
+            tracing::debug!("leaving the call to the next daemon");
             std::future::pending().await
         }
     }

@@ -86,11 +86,13 @@ impl Publisher {
     }
 
     async fn wait_for_acknowledgement(&self, version: InputVersion, limit: Duration) -> Result<(), Error> {
+        tracing::debug!(dedicated = self.dedicated, serial = version.serial, "waiting for the supervisor");
         match timeout(limit, self.activate(version.serial)).await {
             Ok(activated) => activated?,
             Err(_) => return Err(self.unavailable("is not responding: run `nova doctor`")),
         }
 
+        tracing::debug!(dedicated = self.dedicated, serial = version.serial, "published the rules");
         self.acknowledged.send_modify(|changes| *changes = version.changes.max(*changes));
         Ok(())
     }

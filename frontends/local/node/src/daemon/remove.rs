@@ -90,6 +90,7 @@ async fn check_fetched(node: &Node, entry: &Entry) -> Result<(), Error> {
     {
         tracing::warn!(workload = entry.name, %error, "failed to record that the workload is kept");
     }
+    tracing::debug!(workload = entry.name, "keeping the workload, which may have unfetched work");
     Err(refusal)
 }
 
@@ -167,6 +168,7 @@ async fn mark_removed(node: &Node, entry: &Entry) -> Result<(), Error> {
     let home = node.home.clone();
     blocking(move || Ok(records::set_removed(&home, &workload, true)?)).await?;
 
+    tracing::debug!(workload = entry.name, "marked the record as removed");
     entry.set_workload(removed);
     node.agent.remove(&entry.id);
     Ok(())

@@ -109,6 +109,7 @@ async fn store(node: &Node, entry: &Entry, secret: &Secret, value: Option<Secret
     let home = node.home.clone();
     let credential = secret.credential.clone();
     if blocking(move || Ok(inputs::replace_secret(&home, &workload, &credential, value)?)).await? {
+        tracing::debug!(workload = entry.name, variable = secret.variable, "the file of a secret has changed");
         entry.publisher.invalidate();
     }
     Ok(())

@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use nix::unistd::geteuid;
 use nova_daemon::unix::{UnixListener, UnixStream};
-use nova_local_api::{Create, Error, Greeting, MAX_REQUEST_LEN, OpenFiles, OpenForward, Request, Watch};
+use nova_local_api::{Create, Error, ErrorCode, Greeting, MAX_REQUEST_LEN, OpenFiles, OpenForward, Request, Watch};
 use nova_proto::admin::Response;
 use serde::Serialize;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::oneshot;
+use tracing::Instrument;
 
 use super::node::{Node, invalid};
 use super::{create, files, grants, lifecycle, remove, tracker};
@@ -35,6 +36,7 @@ pub(super) async fn serve(node: Arc<Node>, listener: UnixListener) -> Infallible
 async fn serve_client(node: Arc<Node>, stream: UnixStream) {
     // The socket's mode does not bind a process that has CAP_DAC_OVERRIDE.
     if !stream.peer_cred().is_ok_and(|peer| peer.uid() == geteuid().as_raw()) {
+        tracing::debug!("refused a client of another user");
         return;
     }
 
@@ -49,16 +51,20 @@ impl Connection {
 
         let mut line = Vec::new();
         (&mut self.0).take(MAX_REQUEST_LEN).read_until(b'\n', &mut line).await?;
-        let request = serde_json::from_slice(&line);
+        let request = serde_json::from_slice::<Request>(&line);
         drop(line);
 
         match request {
-            Ok(request) => self.dispatch(node, request).await,
+            Ok(request) => {
+                let span = tracing::debug_span!("call", op = request.op());
+                self.dispatch(node, request).instrument(span).await
+            }
             Err(error) => self.respond::<()>(Err(invalid(format!("invalid request: {error}")))).await,
         }
     }
 
     async fn dispatch(&mut self, node: &Arc<Node>, request: Request) -> io::Result<()> {
+        tracing::debug!("received a call");
         match request {
             Request::Create(call) => self.create(node, call).await,
             Request::Start(call) => self.respond(lifecycle::start(node, call).await).await,
@@ -177,6 +183,13 @@ impl Connection {
     }
 
     async fn respond<T: Serialize>(&mut self, result: Result<T, Error>) -> io::Result<()> {
+        match &result {
+            Ok(_) => tracing::debug!("call succeeded"),
+            // This message can quote the request, which has secrets and the environment.
+            Err(Error { code: code @ ErrorCode::InvalidArgument, .. }) => tracing::debug!(?code, "call failed"),
+            Err(error) => tracing::debug!(code = ?error.code, %error, "call failed"),
+        }
+
         self.send(&Response::from(result)).await
     }
 

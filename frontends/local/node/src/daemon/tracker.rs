@@ -71,6 +71,7 @@ pub(super) fn refresh(node: &Node, entry: &Entry) -> WorkloadStatus {
     }
 
     if new != old {
+        tracing::debug!(workload = entry.name, generation = new.generation, state = ?new.state, "status changed");
         entry.observed.send_modify(|observed| observed.status = new.clone());
         for kind in events_between(&old, &new) {
             node.emit(entry, kind);
