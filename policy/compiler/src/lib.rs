@@ -11,6 +11,7 @@ pub mod compile;
 pub mod controller;
 pub mod import;
 pub mod publish;
+pub mod renewal;
 pub mod review;
 pub mod rules;
 pub mod simulate;

@@ -1,9 +1,8 @@
-//! The record of signed bundles, which decides when to sign one again and with which serial.
+//! The record of signed bundles, from which the controller finds those to sign again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::ops::Range;
 use std::str::FromStr;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
@@ -16,7 +15,8 @@ use nova_proto::ids::WorkloadKey;
 use serde::{Deserialize, Serialize};
 
 use super::isolate::Excluded;
-use crate::publish::{EngineKind, MAX_SERIAL, PublishError, PublishOptions};
+use crate::publish::{EngineKind, PublishError, PublishOptions};
+use crate::renewal::{Renewal, next_serial, plausible_serial};
 
 /// Seconds for which a bundle without workloads is still renewed, beyond one lifetime. A node that is offline for
 /// longer has no usable grants left, unless its `stale_grace` is longer too.
@@ -84,9 +84,8 @@ struct Record {
     /// Digest of everything that the bundle was built from, except for the time.
     inputs: String,
     sha256: String,
-    /// From signing to renewal, in Unix seconds. An earlier time means that the clock was set back, so that nodes may
-    /// reject the bundle as not yet valid.
-    fresh: Range<u64>,
+    #[serde(rename = "fresh")]
+    renewal: Renewal,
     /// The tenants that were left out. `inputs` covers their rules too, so they are tried again only after a change or
     /// at renewal.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -128,7 +127,7 @@ impl Ledger {
         let mut candidates = Vec::new();
         for id in ids {
             let is_stored = |record: &&Record| stored.get(&id).is_some_and(|stored| stored.sha256 == record.sha256);
-            let usable = self.bundles.get(&id).filter(is_stored).filter(|record| record.fresh.contains(&now));
+            let usable = self.bundles.get(&id).filter(is_stored).filter(|record| !record.renewal.is_due(now));
             if !usable.is_some_and(|record| record.is_checked) {
                 candidates.push(Candidate { id, stored_inputs: usable.map(|record| record.inputs.clone()) });
             }
@@ -137,7 +136,7 @@ impl Ledger {
         if !candidates.is_empty() {
             // The store covers for a lost ledger, and both cover for a clock that was set back.
             let highest = stored.values().map(|bundle| bundle.serial).fold(self.serial, u64::max);
-            self.serial = now_ms.max(highest.saturating_add(1));
+            self.serial = next_serial(highest, now_ms);
         }
 
         Batch { candidates, serial: self.serial, now }
@@ -167,8 +166,8 @@ impl Ledger {
         map_parallel(&batch.candidates, build_if_changed, |Candidate { id, .. }, built| match built {
             None => _ = self.bundles.entry(id.clone()).and_modify(|record| record.is_checked = true),
             Some((inputs, Ok((bundle, excluded)))) => {
-                let fresh = now..now.saturating_add(renewal_delay(id, lifetime));
-                let record = Record { inputs, sha256: sha256(&[&bundle]), fresh, excluded, is_checked: true };
+                let renewal = Renewal::new(now, lifetime, renewal_jitter(id));
+                let record = Record { inputs, sha256: sha256(&[&bundle]), renewal, excluded, is_checked: true };
                 self.bundles.insert(id.clone(), record);
                 publish(id, Ok(bundle));
             }
@@ -209,7 +208,7 @@ impl Ledger {
 
     /// Returns the first renewal time after `now`.
     pub(super) fn next_renewal(&self, now: u64) -> Option<u64> {
-        self.bundles.values().map(|record| record.fresh.end).filter(|time| *time > now).min()
+        self.bundles.values().map(|record| record.renewal.due_at()).filter(|time| *time > now).min()
     }
 }
 
@@ -220,8 +219,7 @@ impl StoredBundle {
         let serial = inspection.as_ref().and_then(|bundle| bundle.manifest.serial());
         Self {
             sha256: sha256(&[file]),
-            // Following an absurd serial would use up the range for every node.
-            serial: serial.filter(|serial| *serial < MAX_SERIAL / 2).unwrap_or(0),
+            serial: serial.map_or(0, plausible_serial),
             expires: inspection.and_then(|bundle| bundle.expires).unwrap_or(0),
         }
     }
@@ -243,12 +241,10 @@ impl NodeId {
     }
 }
 
-/// Returns a delay that depends on `id`, so that bundles which were signed together are not renewed together.
-fn renewal_delay(id: &BundleId, lifetime: u64) -> u64 {
-    let quarter = (lifetime / 4).max(1);
+fn renewal_jitter(id: &BundleId) -> u64 {
     let mut hasher = DefaultHasher::new();
     id.hash(&mut hasher);
-    quarter + hasher.finish() % quarter
+    hasher.finish()
 }
 
 pub(super) fn sha256(parts: &[&[u8]]) -> String {

@@ -171,7 +171,7 @@ fn serial_survives_clock_step_and_lost_state() {
     let mut fixture = Fixture::new();
     let first = fixture.serial("n1");
     fixture.now -= 3600;
-    assert_eq!(fixture.written().len(), 3, "nodes reject bundles from the future");
+    assert_eq!(fixture.written().len(), 3, "bundles from the future would outlast their lifetime");
 
     fixture.files.clear();
     fixture.written();

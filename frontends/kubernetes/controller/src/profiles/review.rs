@@ -8,6 +8,7 @@ use nova_bundle::VerifyKeys;
 use nova_kube_api::approval::{Approval, SignedChange};
 use nova_kube_api::names::workload_id;
 use nova_kube_api::syscall_profile::{SyscallProfile, SyscallProfileStatus};
+use nova_policy::renewal::next_serial;
 use nova_policy::review::{self, BundleSigner, Held, Risk, RiskKind};
 use nova_profile::{Change, Profile};
 use serde_json::{Value, json};
@@ -62,7 +63,7 @@ impl Reviewer<'_> {
         let live = verified.map(|verified| verified.profile);
 
         // A recreated object has no status, so only the clock keeps its serial above those that nodes have seen.
-        let serial = live.as_ref().map_or(0, |live| live.serial.saturating_add(1)).max(self.now_ms);
+        let serial = next_serial(live.as_ref().map_or(0, |live| live.serial), self.now_ms);
         let live = live.map(|live| Profile { serial, ..live });
 
         review.status.key_id.clone_from(&self.keys.key_id);

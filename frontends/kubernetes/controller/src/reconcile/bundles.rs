@@ -8,7 +8,8 @@ use nova_engine::data::NodeData;
 use nova_kube_api::node_config::{NodeConfigSpec, SigningRecord};
 use nova_policy::compile::sample_vectors;
 use nova_policy::controller::{Signer, build_isolated_bundle};
-use nova_policy::publish::{EngineKind, MAX_SERIAL, PublishError, PublishOptions, build_bundle_with_vectors};
+use nova_policy::publish::{EngineKind, PublishError, PublishOptions, build_bundle_with_vectors};
+use nova_policy::renewal::{Renewal, next_serial, plausible_serial};
 use sha2::{Digest, Sha256};
 
 use super::context::Context;
@@ -130,9 +131,9 @@ impl<'a> BundleSigner<'a> {
 
     /// Returns whether a bundle is not due for renewal.
     pub(super) fn is_fresh(&self, bundle: &SignedBundle) -> bool {
-        let now = self.now_ms / 1000;
-        // A renewal that is too far ahead was planned by a wrong clock.
-        (now + 1..=now + LIFETIME).contains(&bundle.record.renew_at)
+        let SigningRecord { digest, renew_at, .. } = &bundle.record;
+        let renewal = Renewal::restore(*renew_at, LIFETIME, renewal_jitter(digest));
+        !renewal.is_due(self.now_ms / 1000)
     }
 
     fn is_current(&self, bundle: &SignedBundle, inputs: &Sha256) -> bool {
@@ -142,18 +143,16 @@ impl<'a> BundleSigner<'a> {
 
     fn sign(&self, data: &NodeData, inputs: Sha256, last: Option<&SignedBundle>) -> Result<SignedBundle, PublishError> {
         // The previous serial covers for a clock that is behind that of the previous leader.
-        let previous = last.map(|last| last.record.serial).filter(|serial| *serial < MAX_SERIAL / 2);
-        let serial = self.now_ms.max(previous.map_or(0, |serial| serial + 1));
+        let previous = last.map_or(0, |last| plausible_serial(last.record.serial));
+        let serial = next_serial(previous, self.now_ms);
 
         let options = self.options(serial);
         let (archive, excluded) = build_isolated_bundle(data, self.signer.engine, &options)?;
         self.context.metrics.signed_bundles.fetch_add(1, Ordering::Relaxed);
 
-        let digest = inputs.chain_update(&archive).finalize();
-        // Bundles that are signed together are not renewed together.
-        let jitter = u64::from(u16::from_le_bytes([digest[0], digest[1]])) % (LIFETIME / 4);
-        let renew_at = options.now + LIFETIME / 4 + jitter;
-        let record = SigningRecord { digest: hex::encode(digest), serial, renew_at, excluded };
+        let digest = hex::encode(inputs.chain_update(&archive).finalize());
+        let renew_at = Renewal::new(options.now, LIFETIME, renewal_jitter(&digest)).due_at();
+        let record = SigningRecord { digest, serial, renew_at, excluded };
         Ok(SignedBundle { archive: ByteString(archive), record })
     }
 
@@ -170,5 +169,13 @@ impl<'a> BundleSigner<'a> {
         }
 
         Ok(data)
+    }
+}
+
+/// Derives the jitter from the hex digest in a bundle's record, so that any replica can restore its schedule.
+fn renewal_jitter(digest: &str) -> u64 {
+    match hex::decode(digest).as_deref() {
+        Ok([low, high, ..]) => u16::from_le_bytes([*low, *high]).into(),
+        _ => 0,
     }
 }

@@ -6,7 +6,6 @@
 mod serials;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -23,12 +22,12 @@ use nova_local_api::{TENANT, Workload};
 use nova_model::spec::Validator;
 use nova_policy::compile::{sample_vectors, test_vectors};
 use nova_policy::publish::{EngineKind, PublishError, PublishOptions, build_bundle_with_vectors};
+use nova_policy::renewal::Renewal;
 use nova_policy::spec::RulesSpec;
 
 use self::serials::Serials;
 
 const LIFETIME: Duration = Duration::from_secs(24 * 3600);
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 /// Maximum test vectors in a bundle, enough for about ten changed workloads. [`check`] tests each workload.
 const MAX_VECTORS: usize = 200;
 /// Maximum changed parts that contribute vectors. A new member of a network changes the parts of all others.
@@ -59,8 +58,7 @@ pub(crate) struct Written {
 struct SignedFile {
     serial: u64,
     fingerprint: Option<Fingerprint>,
-    /// From signing to renewal. An earlier time means that the clock was set back.
-    fresh: Range<SystemTime>,
+    renewal: Renewal,
 }
 
 /// A failure to sign or write a bundle.
@@ -170,15 +168,15 @@ impl BundleWriter {
     }
 
     fn sign_if_due(&mut self, now: SystemTime) -> Result<Written, BundleError> {
+        let since_epoch = now.duration_since(UNIX_EPOCH).unwrap_or_default();
         if let Some(last) = &self.last
             && self.changed.is_empty()
-            && last.fresh.contains(&now)
+            && !last.renewal.is_due(since_epoch.as_secs())
             && last.fingerprint == fingerprint(&self.path)
         {
             return Ok(Written { serial: last.serial, is_new: false });
         }
 
-        let since_epoch = now.duration_since(UNIX_EPOCH).unwrap_or_default();
         let serial = self.serials.next(&self.home, &self.path, since_epoch.as_millis() as u64)?;
         let key = &SigningKey::from_file(&self.home.join("node/key.pem"))?;
         let options =
@@ -187,9 +185,10 @@ impl BundleWriter {
         let bundle = build_bundle_with_vectors(&self.data(), &self.vectors(), EngineKind::Rego, &options)?;
         write_private(&self.path, &bundle)?;
 
+        // One node has too few bundles to need jitter.
+        let renewal = Renewal::new(options.now, options.expires_in, 0);
         self.changed.clear();
-        self.last =
-            Some(SignedFile { serial, fingerprint: fingerprint(&self.path), fresh: now..now + RENEWAL_INTERVAL });
+        self.last = Some(SignedFile { serial, fingerprint: fingerprint(&self.path), renewal });
         Ok(Written { serial, is_new: true })
     }
 

@@ -11,6 +11,7 @@ use nova_bundle::MAX_COMPRESSED;
 use nova_daemon::file_watch;
 use nova_local::home::{Home, StateError, write_private};
 use nova_policy::controller::StoredBundle;
+use nova_policy::renewal::next_serial;
 use serde::{Deserialize, Serialize};
 
 const COUNTER_FILE: &str = "node/bundle.json";
@@ -35,8 +36,8 @@ impl Serials {
         if self.0.is_empty() {
             // The clock and the last bundle cover for a lost counter.
             let last = file_watch::read(bundle, MAX_COMPRESSED as u64).unwrap_or_default();
-            let floor = now_ms.max(StoredBundle::new(&last).serial).max(self.0.end);
-            self.0 = reserve(home, floor)?;
+            let floor = StoredBundle::new(&last).serial.max(self.0.end);
+            self.0 = reserve(home, floor, now_ms)?;
         }
 
         let serial = self.0.start;
@@ -46,10 +47,10 @@ impl Serials {
 }
 
 /// Durably reserves a block above `floor` and above all earlier blocks.
-fn reserve(home: &Home, floor: u64) -> Result<Range<u64>, StateError> {
+fn reserve(home: &Home, floor: u64, now_ms: u64) -> Result<Range<u64>, StateError> {
     let _guard = COUNTER_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let counter: Counter = home.read_json(COUNTER_FILE).unwrap_or_default();
-    let start = counter.serial.max(floor) + 1;
+    let start = next_serial(counter.serial.max(floor), now_ms);
     let end = start + BLOCK_LEN;
 
     write_private(&home.join(COUNTER_FILE), &serde_json::to_vec(&Counter { serial: end })?)?;

@@ -11,6 +11,8 @@ use tempfile::TempDir;
 
 use super::*;
 
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+
 fn home() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let home = Home::at(dir.path()).unwrap();

@@ -303,6 +303,17 @@ fn signs_only_changed_nodes() {
 }
 
 #[test]
+fn signs_again_after_clock_step() {
+    let mut world = shop();
+    let serial = world.spec().signing.serial;
+
+    world.now_ms -= 61_000;
+    world.reconciler.resync();
+    assert_eq!(world.reconcile(), ["n1", "n2"]);
+    assert!(world.spec().signing.serial > serial);
+}
+
+#[test]
 fn dedicated_bundle_has_one_workload() {
     let mut world = shop();
     world.pod("api", json!({"metadata": {"annotations": {"nova.io/isolation": "dedicated"}}}));
