@@ -17,6 +17,9 @@
 //!
 //! A detached child has no parent-death signal. It waits until the agent has recorded it for later adoption, and exits
 //! if the agent dies first.
+//!
+//! [`Launch::run`] and [`kill_user_processes`] are the `main` functions of helper processes. Their errors are only
+//! printed to the child's log, so they use `anyhow`.
 
 mod apparmor;
 mod cgroup;

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_agent::Agent;
+use nova_daemon::error_chain::format_error_chain;
 use nova_kube_api::node_config::{NodeConfigSpec, NodePod};
 use nova_proto::admin::supervisor::{PolicyView, Request};
 use nova_proto::ids::WorkloadKey;
@@ -58,7 +59,7 @@ pub(crate) async fn reserve_dedicated(mut context: Context, agent: Arc<Agent>) -
 
         for workload in reserved.union(&needed) {
             if let Err(error) = agent.node().supervisors.reserve(workload, needed.contains(workload)).await {
-                tracing::warn!(%workload, "failed to start a dedicated supervisor: {error:#}");
+                tracing::warn!(%workload, "failed to start a dedicated supervisor: {}", format_error_chain(&error));
             }
         }
 
