@@ -29,7 +29,7 @@ struct CounterKey {
 
 impl SyscallCounters {
     /// Counts `count` syscalls with the given outcome.
-    pub(crate) fn add(&self, workload: &WorkloadKey, (arch, number): (u32, u32), outcome: &SyscallOutcome, count: u64) {
+    pub(crate) fn add(&self, workload: &WorkloadKey, arch: u32, number: u32, outcome: &SyscallOutcome, count: u64) {
         let is_known = !event::syscall_name(arch, number).starts_with(|first: char| first.is_ascii_digit());
         let (arch, number) = if is_known { (arch, Some(number)) } else { (0, None) };
         let key = CounterKey { arch, number, verdict: outcome.verdict, reason: outcome.reason };

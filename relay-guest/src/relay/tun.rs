@@ -15,8 +15,10 @@ pub(crate) const DEVICE: &str = "tun0";
 const HEADER_LEN: usize = 10;
 /// `VIRTIO_NET_HDR_F_NEEDS_CSUM`
 const NEEDS_CHECKSUM: u8 = 1;
-/// Position of a TCP checksum: the start of the TCP header in the packet, and the offset of the field.
-const TCP_CHECKSUM: (u16, u16) = (20, 16);
+/// Start of the TCP header in a packet.
+const TCP_HEADER_START: u16 = 20;
+/// Offset of the checksum in the TCP header.
+const TCP_CHECKSUM_OFFSET: u16 = 16;
 /// Bytes of a packet that the kernel should store contiguously. The rest goes into pages, which are easier to allocate.
 const MAX_LINEAR_LEN: u16 = 128;
 
@@ -43,15 +45,15 @@ impl Tun {
 
     /// Delivers a packet with complete checksums to the guest kernel.
     pub(super) fn write(&self, packet: &[u8]) {
-        self.write_with(0, (0, 0), packet);
+        self.write_with(0, 0, 0, packet);
     }
 
     /// Delivers a TCP segment whose checksum covers only the pseudo-header.
     pub(super) fn write_offloaded(&self, packet: &[u8]) {
-        self.write_with(NEEDS_CHECKSUM, TCP_CHECKSUM, packet);
+        self.write_with(NEEDS_CHECKSUM, TCP_HEADER_START, TCP_CHECKSUM_OFFSET, packet);
     }
 
-    fn write_with(&self, flags: u8, (start, offset): (u16, u16), packet: &[u8]) {
+    fn write_with(&self, flags: u8, start: u16, offset: u16, packet: &[u8]) {
         let linear_len = u16::try_from(packet.len()).unwrap_or(u16::MAX).min(MAX_LINEAR_LEN);
         // The fields are flags, gso_type, hdr_len, gso_size, csum_start and csum_offset.
         let header = [[flags, 0], linear_len.to_ne_bytes(), [0, 0], start.to_ne_bytes(), offset.to_ne_bytes()];

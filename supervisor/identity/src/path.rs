@@ -102,8 +102,15 @@ impl<'a> PeerChain<'a> {
             index += 1;
         }
 
-        let (signatures, bad_signatures) = Default::default();
-        Ok(Self { certificates, parse_error, usage, time, crls, signatures, bad_signatures })
+        Ok(Self {
+            certificates,
+            parse_error,
+            usage,
+            time,
+            crls,
+            signatures: Cell::default(),
+            bad_signatures: Cell::default(),
+        })
     }
 
     /// Finds a valid path from one of `roots` to the leaf. All calls share one budget.

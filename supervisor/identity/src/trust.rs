@@ -134,7 +134,9 @@ impl RootSet {
 
     /// Returns whether any CA is valid at `now`, or the set pins a server, whose validity is checked in the handshake.
     pub fn has_valid_root(&self, now: UnixTime) -> bool {
-        self.validity.iter().any(|validity| is_within(*validity, now)) || !self.servers.is_empty()
+        let now = now.as_secs();
+        let has_valid_ca = self.validity.iter().any(|&(not_before, not_after)| (not_before..=not_after).contains(&now));
+        has_valid_ca || !self.servers.is_empty()
     }
 
     /// Returns the next time after `now` at which an anchor becomes valid or expires, if any.
@@ -298,10 +300,6 @@ fn reject_shared_cas(external: &BTreeMap<String, Arc<RootSet>>) -> Result<(), Id
 
 fn same_key(a: &TrustAnchor<'_>, b: &TrustAnchor<'_>) -> bool {
     a.subject == b.subject && a.subject_public_key_info == b.subject_public_key_info
-}
-
-fn is_within((not_before, not_after): (u64, u64), now: UnixTime) -> bool {
-    (not_before..=not_after).contains(&now.as_secs())
 }
 
 fn unix_seconds(time: SystemTime) -> u64 {

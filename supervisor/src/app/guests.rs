@@ -46,13 +46,14 @@ impl EgressAcceptor {
         let admission = self.endpoint.admit(None).await.map_err(Reason::from);
         let admitted = admission.and_then(|admission| {
             let delay = self.endpoint.charge_connection_within(MAX_RATE_LIMIT_DELAY).ok_or(Reason::LimitRate)?;
-            Ok((admission, delay))
+            Ok(Admitted { admission, delay })
         });
         admitted.map_err(|reason| self.reject(reason, accepted_at)).ok()
     }
 
     /// Dispatches an admitted connection to a worker, once few enough of the endpoint's connections are pending.
-    async fn dispatch(&self, stream: GuestSocket, socket: Option<EgressSocket>, (admission, delay): Admitted) {
+    async fn dispatch(&self, stream: GuestSocket, socket: Option<EgressSocket>, admitted: Admitted) {
+        let Admitted { admission, delay } = admitted;
         let pending = self.endpoint.acquire_accept_permit().await;
         if !self.workers.dispatch_guest(GuestConnection { admission, delay, pending, stream, socket }) {
             self.reject(Reason::LimitConnections, Instant::now());
@@ -157,7 +158,11 @@ impl Drop for HybridGuest {
 }
 
 /// A connection's reservation, and the delay imposed by the rate limit.
-type Admitted = (Admission, Duration);
+struct Admitted {
+    admission: Admission,
+    delay: Duration,
+}
+
 type AdmittedStream = (GuestSocket, Admitted);
 
 /// The `AF_VSOCK` guests, by CID. They share one listener, so its accept loop must never wait on a single guest.

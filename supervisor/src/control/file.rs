@@ -57,7 +57,8 @@ impl FileSource {
     }
 
     fn parse(&self, bytes: &[u8]) -> Result<Update, EndpointsFileError> {
-        self.to_snapshot(self.parse_table(bytes)?)
+        let (table, report) = self.parse_table(bytes)?;
+        self.to_snapshot(table, report)
     }
 
     /// Returns the valid rows, and the errors of the others.
@@ -67,7 +68,7 @@ impl FileSource {
         Ok(nova_model::parse_all(&path, text, &self.trust_domain))
     }
 
-    fn to_snapshot(&self, (table, report): (Table, Report)) -> Result<Update, EndpointsFileError> {
+    fn to_snapshot(&self, table: Table, report: Report) -> Result<Update, EndpointsFileError> {
         report.into_result().map_err(EndpointsFileError::Invalid)?;
         let is_local = |placement: &Placement| placement.node.as_deref().is_none_or(|other| other == self.node);
         let rows =
@@ -113,7 +114,7 @@ impl FileSource {
                 control.replicas().replace(table.replicas(&self.node), assigned.clone());
             }
         });
-        match parsed.and_then(|parsed| self.to_snapshot(parsed)) {
+        match parsed.and_then(|(table, report)| self.to_snapshot(table, report)) {
             Ok(update) => {
                 control.apply(update).await;
                 control.set_source_error(None);

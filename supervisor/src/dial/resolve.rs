@@ -86,7 +86,7 @@ impl Dialer {
         let target = permit.target().ok_or(UpstreamDialError::new(Reason::NoGrant))?;
         let checked = match self.parents.next_hop(target, host).parent()? {
             None => self.resolve_direct(permit, target, caller, canonical).await,
-            Some(parent) => self.resolve_proxy(parent, (host, port), target, caller, sources).await,
+            Some(parent) => self.resolve_proxy(parent, host, port, target, caller, sources).await,
         };
 
         if !permit.has_replicas() {

@@ -91,8 +91,15 @@ impl Default for EndpointTable {
 impl EndpointTable {
     /// Creates an empty table whose endpoints share `budget`.
     pub(crate) fn with_budget(budget: Arc<ConnectionBudget>) -> Self {
-        let (current, rejections, replicas, services, node_addresses, is_synced) = Default::default();
-        Self { current, budget, rejections, replicas, services, node_addresses, is_synced }
+        Self {
+            current: ArcSwap::default(),
+            budget,
+            rejections: EndpointRejections::default(),
+            replicas: ReplicaTable::default(),
+            services: ServiceTable::default(),
+            node_addresses: ArcSwap::default(),
+            is_synced: watch::Sender::default(),
+        }
     }
 
     pub fn budget(&self) -> &Arc<ConnectionBudget> {

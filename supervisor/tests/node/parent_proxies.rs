@@ -33,7 +33,8 @@ const CONNECT_OK: &[u8] = b"HTTP/1.1 200 Connection established\r\nVia: 1.1 corp
 impl ParentProxy {
     /// Listens on `NET.60:3128` and relays to `to`.
     fn start(node: &Node, to: &str) -> Self {
-        let (heads, response): (Shared<Vec<String>>, Shared<Vec<u8>>) = Default::default();
+        let heads = Shared::<Vec<String>>::default();
+        let response = Shared::<Vec<u8>>::default();
         *response.lock().unwrap() = CONNECT_OK.to_vec();
         let recorded_heads = Arc::clone(&heads);
 

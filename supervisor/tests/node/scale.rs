@@ -58,7 +58,9 @@ async fn cpu_per_endpoint(
     node: &Node,
     session: &mut Session,
     endpoints: Vec<proto::Endpoint>,
-    (phase, pods, changed): (proto::Phase, u32, u32),
+    phase: proto::Phase,
+    pods: u32,
+    changed: u32,
 ) -> Duration {
     let before = cpu_time(node);
     session.send(snapshot(endpoints)).await;
@@ -90,11 +92,11 @@ async fn cost_per_endpoint_stays_constant() {
     for round in 1..=MAX_ROUNDS {
         let small = endpoints(0..SMALL_COUNT, round);
         let large = endpoints(0..LARGE_COUNT, round);
-        let small_cost = cpu_per_endpoint(&node, &mut session, small, (serving, SMALL_COUNT, SMALL_COUNT)).await;
+        let small_cost = cpu_per_endpoint(&node, &mut session, small, serving, SMALL_COUNT, SMALL_COUNT).await;
         let added = LARGE_COUNT - SMALL_COUNT;
-        let large_cost = cpu_per_endpoint(&node, &mut session, large, (serving, LARGE_COUNT, added)).await;
+        let large_cost = cpu_per_endpoint(&node, &mut session, large, serving, LARGE_COUNT, added).await;
         let drain_cost =
-            cpu_per_endpoint(&node, &mut session, Vec::new(), (proto::Phase::Drained, LARGE_COUNT, LARGE_COUNT)).await;
+            cpu_per_endpoint(&node, &mut session, Vec::new(), proto::Phase::Drained, LARGE_COUNT, LARGE_COUNT).await;
         println!(
             "CPU time per endpoint: {small_cost:?} of {SMALL_COUNT}, {large_cost:?} of {LARGE_COUNT}, {drain_cost:?} to drain"
         );

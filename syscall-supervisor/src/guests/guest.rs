@@ -65,8 +65,15 @@ impl GuestHandler {
         decider: Arc<SyscallDecider>,
         counters: Arc<SyscallCounters>,
     ) -> Self {
-        let (rate_limit, connections) = Default::default();
-        Self { endpoint, journal, recording, decider, counters, rate_limit, connections }
+        Self {
+            endpoint,
+            journal,
+            recording,
+            decider,
+            counters,
+            rate_limit: TokenBucket::default(),
+            connections: AtomicUsize::default(),
+        }
     }
 
     /// Returns whether the guest has an open connection.
@@ -191,7 +198,7 @@ impl GuestHandler {
                     }
                 }
                 SyscallRequest::Denied { arch, number, timed_out, count } => {
-                    self.audit_guest_denials((arch, number), timed_out, count);
+                    self.audit_guest_denials(arch, number, timed_out, count);
                     None
                 }
             };
@@ -241,7 +248,7 @@ impl GuestHandler {
         }
     }
 
-    fn audit_guest_denials(&self, call: (u32, u32), timed_out: bool, count: u64) {
+    fn audit_guest_denials(&self, arch: u32, number: u32, timed_out: bool, count: u64) {
         let outcome = denial(if timed_out { SyscallReason::Unanswered } else { SyscallReason::RefusedInGuest });
         if let Some(recording) = &self.recording
             && timed_out
@@ -252,14 +259,13 @@ impl GuestHandler {
 
         // The count is guest-controlled, so cap it to keep the totals from overflowing.
         let count = count.min(u32::MAX.into());
-        self.counters.add(&self.endpoint.app.key(), call, &outcome, count);
-        let key = EventKey { call, ..EventKey::new(SyscallKind::Syscall, outcome) };
-        self.journal.record(key, count, |event| event::with_syscall(event, call.0, call.1));
+        self.counters.add(&self.endpoint.app.key(), arch, number, &outcome, count);
+        let key = EventKey { call: (arch, number), ..EventKey::new(SyscallKind::Syscall, outcome) };
+        self.journal.record(key, count, |event| event::with_syscall(event, arch, number));
     }
 
     fn audit(&self, app: &AppIdentity, call: &PendingCall, outcome: SyscallOutcome) {
-        let number = (call.arch, call.number);
-        self.counters.add(&self.endpoint.app.key(), number, &outcome, 1);
+        self.counters.add(&self.endpoint.app.key(), call.arch, call.number, &outcome, 1);
         let key = EventKey { image: app.image.clone(), ..EventKey::for_call(call, outcome) };
         self.journal.record(key, 1, |event| event::with_call(event, call));
     }

@@ -72,10 +72,11 @@ pub fn read_raw_head(reader: &mut impl Read) -> io::Result<String> {
 pub(crate) fn lowercase_header_names(message: &str) -> String {
     let end = message.find("\r\n\r\n").unwrap_or(message.len());
     let (head, body) = message.split_at(end);
-    head.split_inclusive("\r\n").enumerate().map(lowercase_header_name).chain([body.to_owned()]).collect()
+    let lines = head.split_inclusive("\r\n").enumerate();
+    lines.map(|(index, line)| lowercase_header_name(index, line)).chain([body.to_owned()]).collect()
 }
 
-fn lowercase_header_name((index, line): (usize, &str)) -> String {
+fn lowercase_header_name(index: usize, line: &str) -> String {
     match line.split_once(':') {
         Some((name, value)) if index > 0 => format!("{}:{value}", name.to_ascii_lowercase()),
         _ => line.to_owned(),

@@ -65,7 +65,7 @@ impl Spire {
 
         let uid = spire.options.supervisor_id.unwrap_or_else(|| nix::unistd::geteuid().as_raw());
         let selector = format!("unix:uid:{uid}");
-        spire.register("create", "delegate", (DELEGATE_PATH, &selector), 3600, &[]);
+        spire.register("create", "delegate", DELEGATE_PATH, &selector, 3600, &[]);
         spire
     }
 
@@ -138,7 +138,7 @@ impl Spire {
     pub fn register_workload_with(&self, tenant: &str, workload: &str, pod: &str, ttl: u32, extra_args: &[&str]) {
         let path = format!("/t/{tenant}/w/{workload}");
         let selector = format!("nova:pod_uid:{pod}");
-        self.register("create", workload, (&path, &selector), ttl, extra_args);
+        self.register("create", workload, &path, &selector, ttl, extra_args);
     }
 
     pub fn delete_entry(&self, entry: &str) {
@@ -152,8 +152,9 @@ impl Spire {
         fs::write(&file, other.bundle()).unwrap();
         let id = other.id("");
         self.cli(&["bundle", "set", "-id", &id, "-path", &file.display().to_string()]);
-        let entry = (format!("/t/t/w/{workload}"), format!("nova:pod_uid:{pod}"));
-        self.register("update", workload, (&entry.0, &entry.1), ttl, &["-federatesWith", &id]);
+        let path = format!("/t/t/w/{workload}");
+        let selector = format!("nova:pod_uid:{pod}");
+        self.register("update", workload, &path, &selector, ttl, &["-federatesWith", &id]);
     }
 
     /// Deletes the bundle of `other` and removes it from all entries that federate with it.
@@ -195,7 +196,7 @@ impl Spire {
     }
 
     /// Creates or updates the entry `name`, which issues SVIDs for `path` to workloads that match `selector`.
-    fn register(&self, verb: &str, name: &str, (path, selector): (&str, &str), ttl: u32, extra_args: &[&str]) {
+    fn register(&self, verb: &str, name: &str, path: &str, selector: &str, ttl: u32, extra_args: &[&str]) {
         let parent = self.id(NODE_PATH);
         let id = self.id(path);
         let ttl = ttl.to_string();

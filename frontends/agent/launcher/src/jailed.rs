@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 
 use anyhow::{Context, bail, ensure};
@@ -63,7 +63,10 @@ impl Launch {
         self.enter_network()?;
         let entered = jail.enter(&program)?;
         // A descriptor from outside the jail would not be on a read-only mount.
-        let disks = self.disks.iter().map(open_disk).collect::<anyhow::Result<Vec<_>>>()?;
+        let mut disks = Vec::new();
+        for (path, is_read_only) in &self.disks {
+            disks.push(open_disk(path, *is_read_only)?);
+        }
 
         if let Some(label) = label {
             label.restrict();
@@ -98,7 +101,7 @@ impl Launch {
 }
 
 /// Opens a disk image, and leaves it open across `exec`.
-fn open_disk((path, read_only): &(PathBuf, bool)) -> anyhow::Result<File> {
+fn open_disk(path: &Path, read_only: bool) -> anyhow::Result<File> {
     let file = File::options().read(true).write(!read_only).open(path);
     let file = file.with_context(|| format!("cannot open {}", path.display()))?;
     fcntl_setfd(&file, FdFlags::empty())?;

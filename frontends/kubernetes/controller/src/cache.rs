@@ -151,10 +151,11 @@ where
         Ok(())
     }
 
-    fn decode(&self, (namespace, name): &Key, object: Guarded<K>) -> Option<T> {
+    fn decode(&self, key: &Key, object: Guarded<K>) -> Option<T> {
         match object.decode() {
             Ok(object) => (self.trim)(object),
             Err(error) => {
+                let (namespace, name) = key;
                 tracing::warn!(namespace, name, "ignoring a malformed {}: {error}", K::kind(&()));
                 None
             }

@@ -194,7 +194,7 @@ impl Gate {
             rules.rules = rules_of(&self.rules).cloned().collect();
             held.extend(definitions::step_revoked(&mut self.revoked_profiles, proposal, &accepted));
             rules.revoked_profiles.clone_from(&self.revoked_profiles);
-            held.extend(ports::step(&mut self.ports, (&self.rules, &mut rules.rules), table, &accepted, settled));
+            held.extend(ports::step(&mut self.ports, &self.rules, &mut rules.rules, table, &accepted, settled));
             held.extend(tenants::step(&mut self.tenants, &table.tenants, &accepted));
 
             held.sort_by(|left, right| left.object.cmp(&right.object));

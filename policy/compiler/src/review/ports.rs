@@ -40,11 +40,19 @@ struct TablePort<'a> {
     replicas: Vec<&'a Workload>,
 }
 
+/// The grants that a change to one port widens, and the resulting risks.
+#[derive(Default)]
+struct Widening<'a> {
+    grants: Vec<&'a Grant>,
+    risks: BTreeSet<Risk>,
+}
+
 /// Updates `approved` and returns the held changes. `rules` are the rules of `in_force`, and each one that a held
 /// change would widen is kept off that port.
 pub(super) fn step(
     approved: &mut ApprovedPorts,
-    (in_force, rules): (&[Arc<Grant>], &mut [Arc<Rule>]),
+    in_force: &[Arc<Grant>],
+    rules: &mut [Arc<Rule>],
     table: &Table,
     accepted: &Accepted,
     settled: &mut SettledPorts,
@@ -67,31 +75,72 @@ pub(super) fn step(
 
         let object = format!("port/{key}");
         let selecting = selecting_rules(port, &by_port, in_force);
-
-        let find_risk = |index: &usize| Some((&*in_force[*index], risk(&in_force[*index].rule, before, &port.kinds)?));
-        let (widened, risks): (Vec<_>, BTreeSet<_>) = selecting.iter().filter_map(find_risk).unzip();
-        if widened.is_empty() || accepted.contains(&object) {
+        let widening = find_widening(&selecting, in_force, before, &port.kinds);
+        if widening.grants.is_empty() || accepted.contains(&object) {
             before.clone_from(&port.kinds);
             continue;
         }
 
-        for index in selecting.into_iter().filter(|index| must_exclude(&in_force[*index], &widened)) {
-            Arc::make_mut(&mut rules[index]).excluded_ports.insert((port.replicas[0].key(), port.name.clone()));
+        for index in selecting {
+            if must_exclude(&in_force[index], &widening.grants) {
+                let rule = Arc::make_mut(&mut rules[index]);
+                rule.excluded_ports.insert((port.replicas[0].key(), port.name.clone()));
+            }
         }
 
         // Only the new kinds are described, so that an approval stays valid as a rollout replaces the old replicas.
-        held.push(Held::new(&object, Some(describe(before.iter())), describe(port.kinds.difference(before)), risks));
+        let old_kinds = describe(before.iter());
+        let new_kinds = describe(port.kinds.difference(before));
+        held.push(Held::new(&object, Some(old_kinds), new_kinds, widening.risks));
     }
 
-    let is_over_limit = approved.len() - ports.len() > MAX_ABSENT_PORTS;
-    approved.retain(|key, _| {
-        let [tenant, workload, port] = key.split('/').collect::<Vec<_>>()[..] else { return false };
-        targeted.contains(&(tenant, port))
-            && (!is_over_limit || ports.contains_key(key) || by_port.contains_key(&(tenant, port, Some(workload))))
-    });
+    let absent_ports = approved.len() - ports.len();
+    let is_over_limit = absent_ports > MAX_ABSENT_PORTS;
+    approved.retain(|key, _| is_targeted(key, &targeted));
+    if is_over_limit {
+        approved.retain(|key, _| ports.contains_key(key) || is_named_by_rule(key, &by_port));
+    }
 
-    settled.0 = (held.is_empty() && !is_over_limit).then_some(names);
+    let is_settled = held.is_empty() && !is_over_limit;
+    settled.0 = if is_settled { Some(names) } else { None };
     held
+}
+
+/// Finds the grants at the indexes `selecting` that allow more once their port changes from `before` to `after`.
+fn find_widening<'a>(
+    selecting: &[usize],
+    in_force: &'a [Arc<Grant>],
+    before: &PortKinds,
+    after: &PortKinds,
+) -> Widening<'a> {
+    let mut widening = Widening::default();
+    for &index in selecting {
+        let grant = &in_force[index];
+        if let Some(risk) = risk(&grant.rule, before, after) {
+            widening.grants.push(grant);
+            widening.risks.insert(risk);
+        }
+    }
+
+    widening
+}
+
+/// Returns whether a rule admits calls to ports with the tenant and the name in `key`.
+fn is_targeted(key: &str, targeted: &BTreeSet<(&str, &str)>) -> bool {
+    let Some([tenant, _workload, port]) = split_key(key) else { return false };
+    targeted.contains(&(tenant, port))
+}
+
+/// Returns whether a rule names both the workload and the port in `key`.
+fn is_named_by_rule(key: &str, by_port: &RulesByPort<'_>) -> bool {
+    let Some([tenant, workload, port]) = split_key(key) else { return false };
+    by_port.contains_key(&(tenant, port, Some(workload)))
+}
+
+/// Splits a key of [`ApprovedPorts`].
+fn split_key(key: &str) -> Option<[&str; 3]> {
+    let parts: Vec<&str> = key.split('/').collect();
+    parts.try_into().ok()
 }
 
 /// Returns the tenant and the name of each port that `rules` admit calls to.
@@ -154,20 +203,34 @@ fn selecting_rules(port: &TablePort<'_>, by_port: &RulesByPort<'_>, in_force: &[
     keys.iter().filter_map(|key| by_port.get(key)).flatten().copied().filter(selects).collect()
 }
 
+/// Returns the first way in which `rule` allows more on a port of the kinds `after` than it did `before`.
 fn risk(rule: &Rule, before: &PortKinds, after: &PortKinds) -> Option<Risk> {
-    let applies = |(mode, protocol): &&(Mode, Protocol)| incompatibility(rule, *mode, *protocol).is_none();
-    let is_plaintext = |mode: &Mode| caller_kind(rule) == CallerKind::Cidr && *mode != Mode::Tls;
-    let effect = after.iter().filter(applies).find_map(|(mode, protocol)| {
-        let mut old = before.iter().filter(applies).peekable();
-        if old.peek().is_none() {
-            Some("starts to apply")
-        } else if *protocol == Protocol::Tcp && old.clone().all(|(_, old)| *old != Protocol::Tcp) {
-            Some("allows opaque bytes")
+    let before = applicable_kinds(rule, before);
+    let was_opaque = before.iter().any(|(_, protocol)| *protocol == Protocol::Tcp);
+    let was_plaintext = before.iter().any(|(mode, _)| allows_plaintext(rule, *mode));
+
+    for (mode, protocol) in applicable_kinds(rule, after) {
+        let effect = if before.is_empty() {
+            "starts to apply"
+        } else if protocol == Protocol::Tcp && !was_opaque {
+            "allows opaque bytes"
+        } else if allows_plaintext(rule, mode) && !was_plaintext {
+            "allows plaintext"
         } else {
-            (is_plaintext(mode) && !old.any(|(old, _)| is_plaintext(old))).then_some("allows plaintext")
-        }
-    })?;
-    Some(Risk::new(RiskKind::PortChanged, format!("rule {} {effect}", rule.entry.id)))
+            continue;
+        };
+        return Some(Risk::new(RiskKind::PortChanged, format!("rule {} {effect}", rule.entry.id)));
+    }
+
+    None
+}
+
+fn applicable_kinds(rule: &Rule, kinds: &PortKinds) -> PortKinds {
+    kinds.iter().copied().filter(|(mode, protocol)| incompatibility(rule, *mode, *protocol).is_none()).collect()
+}
+
+fn allows_plaintext(rule: &Rule, mode: Mode) -> bool {
+    caller_kind(rule) == CallerKind::Cidr && mode != Mode::Tls
 }
 
 /// Returns whether `grant` is one of `widened`, or an audit-mode rule that would open a pair without them.

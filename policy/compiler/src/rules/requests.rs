@@ -42,12 +42,12 @@ fn read_grpc(reader: &mut Reader<'_>, node: &Node, rule: &mut RuleEntry) -> Opti
     let map = reader.map(node, "grpc", &GRPC_KEYS)?;
     let services = reader.require(&map, "services", "[orders.v1.Orders]")?;
     let remedy = "use fully qualified names like orders.v1.Orders";
-    let services = parse_string_set(reader, services, ("services", MAX_NAMES), remedy, validate_grpc_service)?;
+    let services = parse_string_set(reader, services, "services", MAX_NAMES, remedy, validate_grpc_service)?;
 
     let methods = match map.get("methods") {
         Some(list) => {
             let remedy = "use names like GetOrder, or omit methods";
-            parse_string_set(reader, list, ("methods", MAX_NAMES), remedy, validate_grpc_method)?
+            parse_string_set(reader, list, "methods", MAX_NAMES, remedy, validate_grpc_method)?
         }
         None => StringSet::new(),
     };

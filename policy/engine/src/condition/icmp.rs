@@ -47,7 +47,7 @@ impl Condition for Icmp {
         let types = reader.require(&map, "types", "[echo]")?;
         let validate_type = |text: &str| if text == "echo" { Ok(()) } else { Err("unsupported ICMP type") };
         let types =
-            parse_string_set(reader, types, ("types", MAX_TYPES), "only echo is supported: use [echo]", validate_type)?;
+            parse_string_set(reader, types, "types", MAX_TYPES, "only echo is supported: use [echo]", validate_type)?;
         let rate = reader.require(&map, "rate_per_s", "5")?;
         let rate_per_s = u32::try_from(reader.number(rate, "rate_per_s", 1..=MAX_RATE)?).ok()?;
         rule.icmp = Some(IcmpEntry { types, rate_per_s });

@@ -95,11 +95,11 @@ impl Condition for Mcp {
         let mut entry = McpEntry::default();
         if let Some(list) = block.get("tools") {
             let remedy = "list whole tool names, or \"*\" for all";
-            entry.tools = parse_string_set(reader, list, ("tools", MAX_NAMES), remedy, validate_tool)?;
+            entry.tools = parse_string_set(reader, list, "tools", MAX_NAMES, remedy, validate_tool)?;
         }
         if let Some(list) = block.get("methods") {
             let remedy = "list methods such as resources/read";
-            entry.methods = parse_string_set(reader, list, ("methods", MAX_NAMES), remedy, validate_method)?;
+            entry.methods = parse_string_set(reader, list, "methods", MAX_NAMES, remedy, validate_method)?;
         }
 
         if entry.tools.is_empty() && entry.methods.is_empty() {

@@ -28,7 +28,7 @@ impl Condition for Methods {
     fn read(&self, reader: &mut Reader<'_>, map: &Map<'_>, rule: &mut RuleEntry) -> Option<()> {
         let remedy = "use upper-case names such as GET, or omit methods to allow all";
         rule.methods = match map.get("methods") {
-            Some(list) => parse_string_set(reader, list, ("methods", MAX_METHODS), remedy, validate_method)?,
+            Some(list) => parse_string_set(reader, list, "methods", MAX_METHODS, remedy, validate_method)?,
             None => StringSet::from([("*".to_owned(), true)]),
         };
         Some(())

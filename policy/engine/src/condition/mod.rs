@@ -31,7 +31,6 @@ use serde_json::Value as Json;
 
 use crate::decision::DecisionReason;
 use crate::input::{FilteredContent, Input};
-
 pub use icmp::IcmpEntry;
 pub use mcp::McpEntry;
 pub use paths::MAX_PATHS;
@@ -277,7 +276,8 @@ pub const UNMATCHED_ADDR: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 pub fn parse_string_set<E: Display>(
     reader: &mut Reader<'_>,
     node: &Node,
-    (label, max): (&str, usize),
+    label: &str,
+    max: usize,
     remedy: &str,
     parse: fn(&str) -> Result<(), E>,
 ) -> Option<StringSet> {

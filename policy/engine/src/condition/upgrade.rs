@@ -25,7 +25,7 @@ impl Condition for Upgrade {
         if let Some(node) = map.get("upgrade") {
             let remedy = "only websocket is supported: use [websocket]";
             let validate_protocol = |text: &str| if text == "websocket" { Ok(()) } else { Err("unsupported protocol") };
-            rule.upgrade = parse_string_set(reader, node, ("upgrade", MAX_PROTOCOLS), remedy, validate_protocol)?;
+            rule.upgrade = parse_string_set(reader, node, "upgrade", MAX_PROTOCOLS, remedy, validate_protocol)?;
         }
         Some(())
     }

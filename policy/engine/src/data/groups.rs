@@ -79,7 +79,8 @@ impl CalleePort {
         &self,
         trust_domain: &str,
         caller_tenant: &str,
-        (tenant, name): (&str, &str),
+        tenant: &str,
+        name: &str,
     ) -> Option<&EgressTarget> {
         self.target.0.get_or_init(|| self.build_target(trust_domain, caller_tenant, tenant, name)).as_deref()
     }

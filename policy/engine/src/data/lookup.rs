@@ -149,7 +149,10 @@ impl NodeData {
     fn group_targets(&self, source: &str, host: &str) -> impl Iterator<Item = (&str, &EgressTarget)> {
         let found = self.peers_of(source).zip(self.callee_ports(source, host)).into_iter();
         let ports = found.flat_map(move |((own_tenant, _), (callee, ports))| {
-            ports.iter().filter_map(move |port| Some((port, port.target(&self.trust_domain, own_tenant, callee)?)))
+            let (tenant, name) = callee;
+            ports
+                .iter()
+                .filter_map(move |port| Some((port, port.target(&self.trust_domain, own_tenant, tenant, name)?)))
         });
         ports.flat_map(move |(port, target)| {
             let rules = self.port_rules(source, port).filter(|rule| rule.needs != [DISABLED]);

@@ -132,7 +132,8 @@ impl ForwardedBody {
     /// Wraps an upstream body. `in_flight` is notified when the body ends, and supplies the reason if the connection is
     /// aborted. The body fails if it contains `secret`.
     pub(crate) fn new(
-        (inner, is_bodiless): (UpstreamBody, bool),
+        inner: UpstreamBody,
+        is_bodiless: bool,
         request: Rc<RequestBodyMeter>,
         record: SentRecord,
         upstream: Box<dyn ReturnToPool>,

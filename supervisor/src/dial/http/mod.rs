@@ -276,10 +276,10 @@ pub async fn send(
         UpstreamKind::Http1 { sender, validator, callee, .. } => {
             let may_retry = callee.is_some() || was_idle && request.method().is_safe();
             let copy = may_retry.then_some(&mut copy);
-            send_http1(sender, validator, (request, copy), on_interim, timeout, was_idle).await
+            send_http1(sender, validator, request, copy, on_interim, timeout, was_idle).await
         }
         UpstreamKind::Http2 { connection, .. } => {
-            send_http2(connection, (request, &mut copy), on_interim, timeout, was_idle).await
+            send_http2(connection, request, &mut copy, on_interim, timeout, was_idle).await
         }
     };
 
@@ -309,7 +309,8 @@ pub async fn send(
 async fn send_http1(
     sender: &mut SendRequest<RequestBody>,
     validator: &ValidatorHandle,
-    (mut request, mut copy): (Box<Request<RequestBody>>, Option<&mut Option<RetryCopy>>),
+    mut request: Box<Request<RequestBody>>,
+    mut copy: Option<&mut Option<RetryCopy>>,
     on_interim: &impl InterimHandler,
     timeout: &ResponseTimeout<'_>,
     was_idle: bool,
@@ -356,7 +357,8 @@ async fn until_ready(sender: &mut SendRequest<RequestBody>) -> bool {
 
 async fn send_http2(
     connection: &Http2Connection,
-    (mut request, copy): (Box<Request<RequestBody>>, &mut Option<RetryCopy>),
+    mut request: Box<Request<RequestBody>>,
+    copy: &mut Option<RetryCopy>,
     on_interim: &impl InterimHandler,
     timeout: &ResponseTimeout<'_>,
     was_idle: bool,

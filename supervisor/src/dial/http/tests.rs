@@ -39,7 +39,7 @@ async fn times_out_early_at_zero_stream_limit() {
         let addr = listener.local_addr().unwrap();
         let endpoint = endpoint("a", "10.0.0.1", 3);
         let pod = endpoint.spec().pod_uid.clone();
-        let pool = Pools::default().new_private((&pod, 1), UpstreamProtocol::Http2, MessageLimits::default());
+        let pool = Pools::default().new_private(&pod, 1, UpstreamProtocol::Http2, MessageLimits::default());
         let quota = UpstreamQuota::new(&endpoint);
         let selection = &Selection::default();
         let needs = ConnectionRequirements { quota: &quota, selection, non_retryable: false, newer_than: None };

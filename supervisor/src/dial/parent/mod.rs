@@ -30,15 +30,14 @@ use nova_model::host::{Host, HostKind};
 use nova_supervisor_config::{EgressConfig, ProxyBypass, ProxyConfig, ProxyUrl};
 use rustls::ClientConfig;
 
+pub(super) use self::connect::open_tunnel;
+use self::login::ProxyLogin;
 use super::resolve::{CheckedAddrs, MAX_DIAL_ADDRESSES, SourceAddrs};
 use super::service::any_address;
 use super::{Dialer, UpstreamDialError};
 use crate::endpoint::Endpoint;
 use crate::net::addressing::Addressing;
 use crate::tls::{ALPN_HTTP1, ExternalRoots, TlsVersions, client_config_for_external};
-
-pub(super) use self::connect::open_tunnel;
-use self::login::ProxyLogin;
 
 /// An error from loading a parent proxy's configuration.
 #[derive(Debug, thiserror::Error)]
@@ -119,7 +118,8 @@ impl Dialer {
     pub(super) async fn resolve_proxy(
         &self,
         parent: &ParentProxy,
-        (host, port): (&str, u16),
+        host: &str,
+        port: u16,
         target: &EgressTarget,
         caller: &Endpoint,
         sources: SourceAddrs,

@@ -97,7 +97,8 @@ impl Pools {
     /// that address may be another client's.
     pub(crate) fn new_private(
         &self,
-        (pod, generation): (&PodUid, u64),
+        pod: &PodUid,
+        generation: u64,
         protocol: UpstreamProtocol,
         limits: MessageLimits,
     ) -> Rc<Pool> {

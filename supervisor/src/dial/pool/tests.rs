@@ -54,7 +54,7 @@ async fn tick_closes_fresh_idle_connections_of_unused_pod() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let pools = Pools::default();
         let pod = PodUid::new("pod-a").unwrap();
-        let pool = pools.new_private((&pod, 1), UpstreamProtocol::Http2, MessageLimits::default());
+        let pool = pools.new_private(&pod, 1, UpstreamProtocol::Http2, MessageLimits::default());
         drop(connect(&pool, &listener).await);
         assert!(!pool.is_empty());
 

@@ -112,7 +112,7 @@ pub(crate) async fn forward(
             meter: Some(&meter),
         };
 
-        let result = send_with_retries((request, on_interim), &meter, (&pool, &quota), &mut pending, open).await;
+        let result = send_with_retries(request, on_interim, &meter, &pool, &quota, &mut pending, open).await;
         pending.meter = None;
         (result, pending.was_sent())
     };
@@ -148,7 +148,7 @@ pub(crate) async fn forward(
 
     let forwarded = |body| {
         let upstream = PooledUpstream::new(upstream, pool);
-        ResponseBody::Forwarded(ForwardedBody::new((body, is_bodiless), meter, record, upstream, in_flight, secret))
+        ResponseBody::Forwarded(ForwardedBody::new(body, is_bodiless, meter, record, upstream, in_flight, secret))
     };
     Ok((response.map(forwarded), None))
 }
@@ -208,9 +208,11 @@ fn interim_handler(
 }
 
 async fn send_with_retries(
-    (mut request, on_interim): (Box<Request<RequestBody>>, impl InterimHandler),
+    mut request: Box<Request<RequestBody>>,
+    on_interim: impl InterimHandler,
     meter: &RequestBodyMeter,
-    (pool, quota): (&Rc<Pool>, &Rc<UpstreamQuota>),
+    pool: &Rc<Pool>,
+    quota: &Rc<UpstreamQuota>,
     pending: &mut PendingGuard<'_>,
     open: impl AsyncFn(&Selection, Ticket, &mut Record) -> Result<Stream, Reason>,
 ) -> Result<(Response<UpstreamBody>, HttpUpstream), Reason> {
@@ -271,11 +273,19 @@ async fn send_with_retries(
                 (retry, Reason::UpstreamClosed, Some(DetailCode::IdleClosed))
             }
             SendError::Unavailable(retry) => {
-                (retry.filter(|_| can_fail_over).ok_or(Reason::CalleeUnavailable)?, Reason::CalleeUnavailable, None)
+                if !can_fail_over {
+                    return Err(Reason::CalleeUnavailable);
+                }
+                (retry.ok_or(Reason::CalleeUnavailable)?, Reason::CalleeUnavailable, None)
             }
             SendError::Http2Unusable(retry) => {
-                let may_downgrade = pool.fall_back_to_http1() && !std::mem::replace(&mut downgraded, true);
-                let retry = retry.filter(|_| may_downgrade).ok_or(Reason::UpstreamMalformed)?;
+                let has_fallback = pool.fall_back_to_http1();
+                if !has_fallback || downgraded {
+                    return Err(Reason::UpstreamMalformed);
+                }
+
+                downgraded = true;
+                let retry = retry.ok_or(Reason::UpstreamMalformed)?;
                 (retry, Reason::UpstreamMalformed, Some(DetailCode::Http2))
             }
             SendError::Unsent(_) | SendError::Unprocessed(_) | SendError::IdleClosed(_) => {

@@ -64,16 +64,15 @@ impl PendingUpgrade {
 impl CallState {
     pub(super) fn new(side: &impl ProxySide, validator: Option<ValidatorHandle>) -> Self {
         let in_flight = Rc::new(InFlight::with_response_rules(side.limits().response_body.clone()));
-        let (permit, is_closing, violation_recorded, abort_waker, pending_upgrade, client_upgrade) = Default::default();
         Self {
-            permit,
+            permit: RefCell::default(),
             in_flight,
-            is_closing,
+            is_closing: Cell::default(),
             validator,
-            violation_recorded,
-            abort_waker,
-            pending_upgrade,
-            client_upgrade,
+            violation_recorded: Cell::default(),
+            abort_waker: AtomicWaker::default(),
+            pending_upgrade: RefCell::default(),
+            client_upgrade: RefCell::default(),
         }
     }
 

@@ -52,8 +52,6 @@ const GOAWAY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time allowed to flush a connection's final frames.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
-type IncomingStream = (Request<RecvStream>, SendResponse<Bytes>);
-
 /// An HTTP/2 connection and its open streams.
 struct Http2Server<'a, S> {
     side: &'a S,
@@ -192,7 +190,7 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
             // Accepting from h2's buffer does no I/O, so yield if the streams have used up the task's budget.
             drop(ready!(coop::poll_proceed(cx)));
             match filter.poll(cx, |cx| self.conn.poll_accept(cx)) {
-                Poll::Ready(Some(Ok(incoming))) => self.start_stream(incoming),
+                Poll::Ready(Some(Ok((request, respond)))) => self.start_stream(request, respond),
                 Poll::Ready(Some(Err(error))) => return Poll::Ready(error_outcome(&error)),
                 Poll::Ready(None) => {
                     self.client_closed = true;
@@ -223,7 +221,7 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
         }
     }
 
-    fn start_stream(&mut self, (request, mut respond): IncomingStream) {
+    fn start_stream(&mut self, request: Request<RecvStream>, mut respond: SendResponse<Bytes>) {
         let id = respond.stream_id().as_u32();
         if self.side.accepted_during_drain() || self.close_after_first_request {
             self.conn.graceful_shutdown();
@@ -251,7 +249,7 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
         let (head, body) = request.into_parts();
         let (body, body_drain) = InboundBody::from_h2(body, &head.headers);
         let request = Box::new(Request::from_parts(head, body));
-        self.open_streams.push(Box::pin(stream::serve(self.side, (request, body_drain), respond, call, pending)));
+        self.open_streams.push(Box::pin(stream::serve(self.side, request, body_drain, respond, call, pending)));
     }
 
     /// Audits a stream that h2 rejected itself, because it was malformed or exceeded the stream limit.

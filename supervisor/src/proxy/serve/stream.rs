@@ -27,7 +27,8 @@ const SEND_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Serves a stream until it completes or is aborted, and returns its ID. Aborting resets the stream.
 pub(super) async fn serve<S: ProxySide>(
     side: &S,
-    (mut request, body_drain): (Box<Request<InboundBody>>, Rc<StreamDrain>),
+    mut request: Box<Request<InboundBody>>,
+    body_drain: Rc<StreamDrain>,
     respond: SendResponse<Bytes>,
     call: Rc<CallState>,
     pending: UnservedGuard<'_, S>,

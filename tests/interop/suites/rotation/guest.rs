@@ -90,7 +90,7 @@ impl Guest {
 
     /// Runs `commands` in a guest shell and returns the output.
     pub(crate) fn run(&self, commands: &str) -> String {
-        self.exchange(("command", "output"), self.next_command.fetch_add(1, Ordering::Relaxed), commands)
+        self.exchange("command", "output", self.next_command.fetch_add(1, Ordering::Relaxed), commands)
     }
 
     /// Returns whether a new curl process gets a response.
@@ -115,7 +115,7 @@ impl Guest {
 
     /// Makes the long-lived client send a request and returns its output.
     pub(crate) fn long_lived_request(&self) -> String {
-        self.exchange(("request", "response"), self.next_client_request.fetch_add(1, Ordering::Relaxed), "")
+        self.exchange("request", "response", self.next_client_request.fetch_add(1, Ordering::Relaxed), "")
     }
 
     pub(crate) fn file(&self, name: &str) -> PathBuf {
@@ -126,7 +126,7 @@ impl Guest {
         format!("https://{}{PATH}", self.authority)
     }
 
-    fn exchange(&self, (request_prefix, response_prefix): (&str, &str), number: usize, text: &str) -> String {
+    fn exchange(&self, request_prefix: &str, response_prefix: &str, number: usize, text: &str) -> String {
         let temp_path = self.file(".request");
         let response_path = self.file(&format!("{response_prefix}.{number}"));
         fs::write(&temp_path, text).unwrap();

@@ -14,7 +14,7 @@ fn pinned(digit: &str) -> String {
 }
 
 /// Returns a profile that is `age` years old, and whose signed form is its name if it is in force.
-fn profile(name: &str, account: &str, digit: &str, (age, is_in_force): (u32, bool)) -> SyscallProfile {
+fn profile(name: &str, account: &str, digit: &str, age: u32, is_in_force: bool) -> SyscallProfile {
     let metadata = json!({"name": name, "creationTimestamp": format!("{}-01-01T00:00:00Z", 2020 - age)});
     let spec = json!({"serviceAccount": account, "image": pinned(digit)[4..], "seccomp": {}, "nova": {}});
     let status = json!({"signed": is_in_force.then_some(name)});
@@ -68,11 +68,11 @@ fn each_container_needs_a_profile_for_its_own_digest() {
     });
 
     let profiles = [
-        profile("duplicate", "web", "1", (0, true)),
-        profile("first", "web", "1", (1, true)),
-        profile("held", "web", "2", (0, false)),
-        profile("other-account", "db", "3", (0, true)),
-        profile("unused", "web", "5", (0, true)),
+        profile("duplicate", "web", "1", 0, true),
+        profile("first", "web", "1", 1, true),
+        profile("held", "web", "2", 0, false),
+        profile("other-account", "db", "3", 0, true),
+        profile("unused", "web", "5", 0, true),
     ];
 
     let spec = fill(pod.clone(), &profiles, false, None);
@@ -84,15 +84,15 @@ fn each_container_needs_a_profile_for_its_own_digest() {
 
 #[test]
 fn pod_without_profiles_has_no_forwarder() {
-    let spec = fill(one_container(&pinned("1")), &[profile("other", "db", "1", (0, true))], false, None);
+    let spec = fill(one_container(&pinned("1")), &[profile("other", "db", "1", 0, true)], false, None);
     assert!(spec.pods["uid"] == NodePod::default() && spec.syscall_profiles.is_empty());
-    let spec = fill(one_container("app:1"), &[profile("own", "web", "1", (0, true))], false, None);
+    let spec = fill(one_container("app:1"), &[profile("own", "web", "1", 0, true)], false, None);
     assert!(!spec.pods["uid"].endpoint.container_profiles);
 }
 
 #[test]
 fn confined_container_never_restarts_unconfined() {
-    let profiles = [profile("own", "web", "1", (0, true))];
+    let profiles = [profile("own", "web", "1", 0, true)];
     let confined = fill(one_container(&pinned("1")), &profiles, false, None);
     assert_eq!(fill(one_container(&pinned("1")), &profiles, false, Some(&confined)), confined);
     let deleted = fill(one_container(&pinned("1")), &[], false, Some(&confined));
@@ -105,7 +105,7 @@ fn confined_container_never_restarts_unconfined() {
 fn warns_about_container_that_predates_its_profile() {
     let mut spec = fill(one_container(&pinned("1")), &[], false, None);
     for (is_in_force, expected) in [(false, "refused!"), (true, "confined!")] {
-        spec = fill(one_container(&pinned("1")), &[profile("own", "web", "1", (0, is_in_force))], false, Some(&spec));
+        spec = fill(one_container(&pinned("1")), &[profile("own", "web", "1", 0, is_in_force)], false, Some(&spec));
         assert_eq!(outcomes(&spec), [expected]);
     }
 }
@@ -116,6 +116,6 @@ fn refuses_container_whose_hook_lacks_the_shim() {
         let mut pod = one_container(&pinned("1"));
         pod["containers"][0]["lifecycle"] =
             json!({"preStop": {"exec": {"command": Vec::from_iter(command.split(' '))}}});
-        assert_eq!(outcomes(&fill(pod, &[profile("own", "web", "1", (0, true))], false, None)), [expected]);
+        assert_eq!(outcomes(&fill(pod, &[profile("own", "web", "1", 0, true)], false, None)), [expected]);
     }
 }

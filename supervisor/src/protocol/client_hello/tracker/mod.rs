@@ -90,8 +90,15 @@ impl<'a> SniTracker<'a> {
     /// Creates a tracker for a tunnel in which nothing has been sent.
     pub fn new(expected: ExpectedTls<'a>) -> Self {
         let state = if expected == ExpectedTls::Any { State::Done } else { State::Start };
-        let (client, server) = Default::default();
-        Self { expected, state, pending: Vec::new(), client, server, hellos: 0, retry_requested: false }
+        Self {
+            expected,
+            state,
+            pending: Vec::new(),
+            client: RecordReader::default(),
+            server: RecordReader::default(),
+            hellos: 0,
+            retry_requested: false,
+        }
     }
 
     /// Consumes bytes from the client.

@@ -118,7 +118,9 @@ async fn transfer(
         if !(up.has_delivered(callee) && down.has_delivered(caller)) {
             let Some(write_error) = write_error else { return Poll::Pending };
             let total = up.bytes + down.bytes;
-            if std::mem::replace(&mut last_total, total) != total || up.activity.throttled.get() > 0 {
+            let has_progressed = total != last_total;
+            last_total = total;
+            if has_progressed || up.activity.throttled.get() > 0 {
                 flush_timer.stop();
             }
             flush_timer.start(FLUSH_TIMEOUT);

@@ -235,7 +235,7 @@ fn pool_for(
             let from = conn.caller.addr;
             pools.get(PoolKey::for_guest(&conn.spec, connect_permit, &identity.cert_sha256, from, protocol, limits))
         }
-        None => pools.new_private((&conn.spec.pod_uid, conn.spec.generation), protocol, limits),
+        None => pools.new_private(&conn.spec.pod_uid, conn.spec.generation, protocol, limits),
     }
 }
 

@@ -35,7 +35,7 @@ impl Inner {
         for (workload, ips) in &self.assigned {
             assigned.entry(workload.clone()).or_default().extend(ips);
         }
-        assigned.iter().map(to_replicas).collect()
+        assigned.iter().map(|(workload, ips)| to_replicas(workload, ips)).collect()
     }
 
     /// Announces an endpoint that is new, or has another workload, supervisor or address.
@@ -76,7 +76,7 @@ impl Inner {
         for workload in changed {
             let mut ips = local.remove(workload).unwrap_or_default();
             ips.extend(self.assigned.get(workload).into_iter().flatten());
-            update.assigned.push(to_replicas((workload, &ips)));
+            update.assigned.push(to_replicas(workload, &ips));
         }
         update
     }

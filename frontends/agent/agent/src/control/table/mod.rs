@@ -164,7 +164,7 @@ impl EndpointTable {
         let changed = replicas.iter().filter(|(workload, ips)| inner.replicas.get(workload) != Some(ips));
         let removed = inner.replicas.keys().filter(|workload| !replicas.contains_key(workload));
 
-        let upsert = changed.map(to_replicas).collect();
+        let upsert = changed.map(|(workload, ips)| to_replicas(workload, ips)).collect();
         let remove = removed.map(ToString::to_string).collect();
         let update = proto::ReplicaUpdate { upsert, remove, assigned: Vec::new() };
         if update == proto::ReplicaUpdate::default() {
@@ -361,7 +361,7 @@ impl Inner {
 
     fn snapshot(&self, key: &SlotKey) -> EndpointUpdate {
         // An older supervisor ignores the unknown field.
-        let replicas = self.replicas.iter().map(to_replicas).collect();
+        let replicas = self.replicas.iter().map(|(workload, ips)| to_replicas(workload, ips)).collect();
         let services = self.services.as_ref().map(Services::to_update);
         let node_addresses = self.node_addresses.clone();
         let assigned = self.all_assigned(key);
@@ -455,7 +455,7 @@ pub fn is_served_by(dedicated: &str, endpoint: &Endpoint) -> bool {
     }
 }
 
-fn to_replicas((workload, ips): (&WorkloadKey, &BTreeSet<IpAddr>)) -> proto::Replicas {
+fn to_replicas(workload: &WorkloadKey, ips: &BTreeSet<IpAddr>) -> proto::Replicas {
     proto::Replicas { workload: workload.to_string(), addresses: ips.iter().map(ToString::to_string).collect() }
 }
 
