@@ -2,6 +2,7 @@
 
 use std::fs::File;
 
+use nova_daemon::error_chain::format_error_chain;
 use nova_local::home::{StateError, create_private_dir};
 use nova_local_api::{Console, Error, OpenFiles, State};
 use tokio::sync::oneshot;
@@ -59,5 +60,5 @@ async fn serve_inactive(node: &Node, entry: &Entry, client: oneshot::Sender<Leas
     }
 
     guest.stop().await;
-    started.map(drop).map_err(failed_precondition)
+    started.map(drop).map_err(|error| failed_precondition(format_error_chain(&error)))
 }
