@@ -32,6 +32,7 @@ pub struct Space {
 }
 
 impl Space {
+    /// Returns whether less is free than the supervisors' audit logs need.
     pub fn is_low(self) -> bool {
         self.free < self.floor
     }
@@ -50,8 +51,10 @@ impl Space {
 }
 
 impl Resource {
+    /// Every resource.
     pub const ALL: [Self; 2] = [Self::Bytes, Self::Inodes];
 
+    /// Measures the file system of the state directory. All amounts are zero if that fails.
     pub fn measure(self, home: &Home) -> Space {
         self.measure_at(home.dir())
     }
@@ -144,6 +147,7 @@ pub fn is_low(home: &Home) -> bool {
     Resource::ALL.iter().any(|resource| resource.measure(home).is_low())
 }
 
+/// Calls [`Resource::adjust_reserve`] for bytes and for inodes.
 pub fn adjust_reserves(home: &Home) {
     for resource in Resource::ALL {
         resource.adjust_reserve(home, resource.measure(home));

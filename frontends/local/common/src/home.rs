@@ -104,6 +104,7 @@ impl Home {
         Ok(dir.join(".local/share/nova"))
     }
 
+    /// Like [`Self::open`], for a given directory. Fails unless only this user can change it.
     pub fn at(dir: &Path) -> Result<Self, HomeError> {
         file_system::check(dir).map_err(HomeError::Unsuitable)?;
 
@@ -131,10 +132,12 @@ impl Home {
         Ok(Self(dir))
     }
 
+    /// Returns its real path.
     pub fn dir(&self) -> &Path {
         &self.0
     }
 
+    /// Returns the absolute form of a path in it.
     pub fn join(&self, path: impl AsRef<Path>) -> PathBuf {
         self.0.join(path)
     }
@@ -144,6 +147,7 @@ impl Home {
         self.join("node/api.sock")
     }
 
+    /// Returns the store in `images/`.
     pub fn images(&self) -> ImageStore {
         ImageStore::new(&self.join("images"))
     }
@@ -176,6 +180,7 @@ impl Home {
     }
 }
 
+/// Creates a directory and its missing parents, with mode 0700.
 pub fn create_private_dir(dir: &Path) -> Result<(), StateError> {
     let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
     created.map_err(StateError::file("create", dir))

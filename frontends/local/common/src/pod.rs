@@ -9,9 +9,11 @@ use nova_model::{ImageLaunch, MaxConnectionsError};
 
 use crate::{compat, grant, names};
 
+/// The node's name in bundles and audit records.
 pub const NODE_ID: &str = "local";
 /// ID of the key that signs bundles and profiles.
 pub const KEY_ID: &str = "local";
+/// The SPIFFE trust domain of all local workloads.
 pub const TRUST_DOMAIN: &str = "nova.local";
 /// The workloads' nominal addresses. They are never routed, but hide a real network with the same ones.
 pub const SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 77, 0, 0), 20);

@@ -16,6 +16,7 @@ pub const RECORD: &str = "projects.json";
 pub struct ProjectDirs(BTreeMap<String, PathBuf>);
 
 impl ProjectDirs {
+    /// Reads [`RECORD`], which need not exist.
     pub fn load(home: &Home) -> Result<Self, StateError> {
         home.read_json(RECORD)
     }
@@ -25,6 +26,7 @@ impl ProjectDirs {
         self.0.insert(project, dir);
     }
 
+    /// Returns the directory that the name `project` belongs to.
     pub fn get(&self, project: &str) -> Option<&Path> {
         self.0.get(project).map(PathBuf::as_path)
     }

@@ -51,6 +51,7 @@ pub enum ShareError {
 }
 
 impl SharedPaths {
+    /// Reads the recorded shares, and takes the working directory for a checkout.
     pub fn load(home: &Home) -> Result<Self, StateError> {
         // A deleted working directory contains nothing.
         let work_dir = std::env::current_dir().unwrap_or_default();
@@ -128,6 +129,7 @@ impl SharedPaths {
         Ok(openat2(CWD, real, flags, Mode::empty(), ResolveFlags::NO_SYMLINKS)?.into())
     }
 
+    /// Like [`Self::open`], followed by [`read_text`].
     pub fn read(&self, path: &Path) -> io::Result<String> {
         read_text(self.open(path)?)
     }
@@ -196,6 +198,7 @@ pub fn open_regular(real: &Path) -> io::Result<File> {
     if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("not a regular file")) }
 }
 
+/// Reads at most 16 MiB of UTF-8, and fails if there is more.
 pub fn read_text(file: File) -> io::Result<String> {
     String::from_utf8(read_bounded(file, MAX_TEXT_BYTES)?)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))

@@ -88,6 +88,7 @@ pub enum VolumeError {
 }
 
 impl VolumeOwners {
+    /// Reads the owners, except those of deleted volumes.
     pub fn load(home: &Home) -> Result<Self, StateError> {
         let mounts = records::with_storage(home)?.into_iter().flat_map(|workload| workload.spec.guest.mounts);
         let existing = list(home)?.into_iter().map(|volume| volume.name);
@@ -101,10 +102,12 @@ impl VolumeOwners {
         Ok(Self(owners))
     }
 
+    /// Returns the project that created `volume`.
     pub fn project(&self, volume: &str) -> Option<&str> {
         Some(&self.0.get(volume)?.as_ref()?.project)
     }
 
+    /// Returns the volumes that `project` created.
     pub fn of_project<'a>(&'a self, project: &'a str) -> impl Iterator<Item = &'a str> {
         self.0.keys().map(String::as_str).filter(move |volume| self.project(volume) == Some(project))
     }
@@ -194,6 +197,7 @@ impl VolumeOwners {
     }
 }
 
+/// Returns whether a volume has been used or declared.
 pub fn exists(home: &Home, name: &str) -> Result<bool, StateError> {
     Ok(list(home)?.iter().any(|volume| volume.name == name))
 }
@@ -238,6 +242,7 @@ pub fn anonymous_name(workload: &WorkloadSpec, index: usize) -> String {
     format!("{ANONYMOUS_PREFIX}{}-{index}", workload.pod_uid)
 }
 
+/// Returns whether `name` is a result of [`anonymous_name`].
 pub fn is_anonymous(name: &str) -> bool {
     creator(name).is_some()
 }

@@ -58,6 +58,7 @@ pub(crate) struct Record {
 }
 
 impl Workspace {
+    /// Locates the workspace, without creating it.
     pub fn new(home: &Home, workload: &Workload) -> Self {
         Self { home: home.clone(), tree: workspace_tree(home.dir(), &workload.pod_uid) }
     }
@@ -72,6 +73,7 @@ impl Workspace {
         self.tree.join(path).symlink_metadata().is_ok()
     }
 
+    /// Returns the directory that has all of its files.
     pub fn dir(&self) -> &Path {
         parent_dir(&self.tree)
     }

@@ -30,6 +30,7 @@ pub const KERNEL_VARIABLE: &str = "NOVA_KERNEL";
 /// Lists more directories of programs, as `PATH` would.
 const PATH_VARIABLE: &str = "NOVA_PATH";
 const SYSTEM_DIRS: [&str; 6] = ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
+/// The QEMU program for this host's architecture.
 pub const QEMU: &str = if cfg!(target_arch = "aarch64") { "qemu-system-aarch64" } else { "qemu-system-x86_64" };
 
 /// A guest kernel.
@@ -76,6 +77,7 @@ pub enum HostError {
 }
 
 impl MicrovmTools {
+    /// Locates all of them, or fails with the first that is missing.
     pub fn find() -> Result<Self, HostError> {
         Ok(Self { qemu: require(QEMU)?, vhost_device_vsock: require("vhost-device-vsock")?, kernel: kernel()? })
     }
@@ -134,10 +136,12 @@ pub fn protected_paths() -> Result<Vec<PathBuf>, HostError> {
     Ok(paths)
 }
 
+/// Searches nova's own directory, `NOVA_PATH` and the system's directories, but not `PATH`.
 pub fn find(program: &str) -> Option<PathBuf> {
     find_in(search_path(), program)
 }
 
+/// Like [`find`], and fails with a remedy.
 pub fn require(program: &str) -> Result<PathBuf, HostError> {
     find(program).ok_or_else(|| HostError::MissingProgram { program: program.to_owned() })
 }
@@ -221,6 +225,7 @@ fn unshare(with_subordinate_ids: bool) -> Result<Command, HostError> {
     Ok(command)
 }
 
+/// Runs a command without input or error output, and returns whether it exits with 0.
 pub fn succeeds(command: &mut Command) -> bool {
     command.stdin(Stdio::null()).stderr(Stdio::null()).status().is_ok_and(|status| status.success())
 }

@@ -123,6 +123,7 @@ pub fn names_of(home: &Home, image: &ImageDigest) -> io::Result<impl Iterator<It
     Ok(home.images().names()?.into_iter().filter(move |(_, named)| named.id == *image).map(|(name, _)| name))
 }
 
+/// Returns the file of the approved profile of `image`, which need not exist.
 pub fn profile_path(home: &Home, image: &ImageDigest) -> PathBuf {
     home.join("profiles").join(format!("{}.json", image.as_str().trim_start_matches("sha256:")))
 }

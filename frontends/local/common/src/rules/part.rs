@@ -82,6 +82,7 @@ impl<'a> CallGraph<'a> {
 }
 
 impl PartSource {
+    /// Compiles the valid pods and rules, and reports the others in [`Part::problems`].
     pub fn compile(self) -> Part {
         let mut problems = Vec::new();
         let mut table = Table::new(TRUST_DOMAIN, Vec::new());
