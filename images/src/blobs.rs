@@ -50,6 +50,11 @@ impl BlobCache {
         unless_missing(File::open(self.dir.join(hex(digest)).join(DATA)))
     }
 
+    /// Creates a hard link to a blob at `path`. The caller must not write to it.
+    pub fn link(&self, digest: &ImageDigest, path: &Path) -> io::Result<()> {
+        fs::hard_link(self.dir.join(hex(digest)).join(DATA), path)
+    }
+
     /// Moves a file into the cache. The caller has verified its digest.
     pub fn insert(&self, digest: &ImageDigest, path: &Path) -> io::Result<()> {
         File::open(path)?.sync_all()?;

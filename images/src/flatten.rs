@@ -99,7 +99,7 @@ impl<R: Read + Seek> Tree<R> {
     }
 
     /// Estimates the room that the tree takes when it is extracted.
-    pub(crate) fn footprint(&self) -> Footprint {
+    pub fn footprint(&self) -> Footprint {
         let mut seen = HashSet::new();
         let mut bytes = self.entries.len() as u64 * ENTRY_BYTES;
         for inode in self.entries.values() {

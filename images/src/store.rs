@@ -15,7 +15,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, Permissions};
-use std::io::{self, BufWriter, ErrorKind, Read, Seek};
+use std::io::{self, BufWriter, ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -27,7 +27,6 @@ use serde::{Deserialize, Deserializer, Serialize};
 use tempfile::TempDir;
 
 use crate::blobs::{self, BlobCache};
-use crate::flatten::Tree;
 use crate::space::{FloorWriter, Footprint};
 
 const CONFIG: &str = "config.json";
@@ -112,13 +111,13 @@ pub struct Staging {
     _lock: File,
 }
 
-/// One run of a program of squashfs-tools.
+/// One run of a program that parses image data, such as those of squashfs-tools.
 #[derive(Debug)]
 pub struct Tool<'a> {
-    /// The program's name.
+    /// The program's name, or its absolute path.
     pub program: &'a str,
     pub args: &'a [&'a str],
-    /// The only file that it reads, besides stdin.
+    /// The only file or directory that it reads, besides stdin.
     pub input: Option<&'a Path>,
     /// The only file or directory that it writes. It already exists.
     pub output: Option<&'a Path>,
@@ -245,26 +244,27 @@ impl ImageStore {
         Ok(Staging { _lock: lock_dir(dir.path())?, dir })
     }
 
-    /// Adds an image. The caller has verified that `id` is the digest of `config`, and `tree` against its diff IDs.
+    /// Adds an image from the `archive` of its [flattened](crate::flatten) layers. The caller has verified that `id` is
+    /// the digest of `config`, and the layers against its diff IDs.
     pub fn add(
         &self,
         staging: &Staging,
         id: &ImageDigest,
         config: &[u8],
-        tree: Tree<impl Read + Seek>,
+        footprint: Footprint,
+        archive: impl Read,
         tools: &dyn ToolRunner,
     ) -> io::Result<()> {
         ImageConfig::parse(config)?;
 
         // mksquashfs buffers its input, so the floor on that alone would stop it too late.
-        let footprint = tree.footprint();
         Footprint { bytes: footprint.bytes.saturating_add(config.len() as u64), inodes: 0 }.check(&self.dir)?;
 
         let dir = staging.path().join("image");
         create_dir(&dir, PRIVATE)?;
         fs::write(dir.join(CONFIG), config)?;
         fs::write(dir.join(FOOTPRINT), serde_json::to_vec(&footprint)?)?;
-        write_squashfs(tree, &dir.join(ROOT), tools)?;
+        write_squashfs(archive, &dir.join(ROOT), tools)?;
 
         for (name, mode) in [(CONFIG, 0o600), (FOOTPRINT, 0o600), (ROOT, 0o600), (".", PRIVATE)] {
             let file = File::open(dir.join(name))?;
@@ -382,7 +382,7 @@ pub fn normalize(name: &str) -> String {
     if has_version { name.to_owned() } else { format!("{name}:latest") }
 }
 
-fn write_squashfs(tree: Tree<impl Read + Seek>, path: &Path, tools: &dyn ToolRunner) -> io::Result<()> {
+fn write_squashfs(archive: impl Read, path: &Path, tools: &dyn ToolRunner) -> io::Result<()> {
     File::create(path)?;
     let name = path.to_string_lossy();
     let mut args = vec!["-", &name, "-noappend", "-tar", "-comp", "lz4", "-mem", "256M", "-quiet", "-no-progress"];
@@ -395,7 +395,7 @@ fn write_squashfs(tree: Tree<impl Read + Seek>, path: &Path, tools: &dyn ToolRun
 
     let (converted, written) = std::thread::scope(|scope| {
         let converter = scope.spawn(|| run_tool("mksquashfs", command, |_| false));
-        let written = tree.write(BufWriter::with_capacity(1 << 16, FloorWriter::new(files::parent_dir(path), output)));
+        let written = feed(archive, FloorWriter::new(files::parent_dir(path), output));
         (converter.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), written)
     });
 
@@ -404,6 +404,13 @@ fn write_squashfs(tree: Tree<impl Read + Seek>, path: &Path, tools: &dyn ToolRun
         Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error),
         written => converted.and(written),
     }
+}
+
+/// Copies `input` to `output`, and closes both.
+fn feed(mut input: impl Read, output: impl Write) -> io::Result<()> {
+    let mut output = BufWriter::with_capacity(1 << 16, output);
+    io::copy(&mut input, &mut output)?;
+    output.flush()
 }
 
 fn unpack_squashfs(image: &Path, dir: &Path, tools: &dyn ToolRunner) -> io::Result<()> {

@@ -10,7 +10,7 @@ use nova_images::flatten::clean;
 use nova_local::home::Home;
 use nova_local::shares::SharedPaths;
 use nova_model::spec::MountSpec;
-use nova_registry::decompress;
+use nova_registry::unpack::decompress;
 
 use crate::dockerfile::IgnoreRules;
 
@@ -108,7 +108,7 @@ impl BuildContext {
     ) -> io::Result<()> {
         let dir = match self {
             Self::Directory(dir) => dir,
-            Self::Archive(file) => return io::copy(&mut open_archive(file)?, output).map(drop),
+            Self::Archive(file) => return read_archive(file, |tar| io::copy(tar, output)).map(drop),
         };
 
         let source = Source { path: dir, name: Path::new("."), excluded: Some(home.dir()) };
@@ -127,7 +127,7 @@ impl BuildContext {
     fn read(&self, path: &Path, shared: &SharedPaths) -> Result<Option<String>, ContextError> {
         let bytes = match self {
             Self::Directory(dir) => unless_missing(read_file(dir, path, shared)),
-            Self::Archive(file) => read_member(file, &clean(path)),
+            Self::Archive(file) => read_archive(file, |tar| read_member(tar, &clean(path))),
         };
 
         let bytes = bytes.map_err(|cause| ContextError::Read { path: path.to_owned(), cause })?;
@@ -155,17 +155,17 @@ fn read_file(dir: &Path, path: &Path, shared: &SharedPaths) -> io::Result<Vec<u8
     Ok(read_bounded(file, MAX_TEXT_BYTES)?)
 }
 
-fn open_archive(mut file: &File) -> io::Result<impl Read> {
+fn read_archive<T>(mut file: &File, consume: impl FnOnce(&mut dyn Read) -> io::Result<T>) -> io::Result<T> {
     file.rewind()?;
-    Ok(BufReader::new(decompress(file)?.take(MAX_ARCHIVE_BYTES)))
+    decompress(file, |tar| consume(&mut BufReader::new(tar.take(MAX_ARCHIVE_BYTES))))
 }
 
 /// Returns the last member of this name, which is the one that an extraction leaves.
-fn read_member(file: &File, path: &Path) -> io::Result<Option<Vec<u8>>> {
+fn read_member(tar: &mut dyn Read, path: &Path) -> io::Result<Option<Vec<u8>>> {
     let mut found = None;
     let mut remaining = MAX_ARCHIVE_BYTES;
 
-    nova_archive::for_each_entry(open_archive(file)?, Path::new("."), |entry, contents| {
+    nova_archive::for_each_entry(tar, Path::new("."), |entry, contents| {
         remaining = remaining.checked_sub(entry.size()).ok_or_else(|| io::Error::other("the archive is too large"))?;
         match entry.kind {
             _ if entry.path != path => _ = io::copy(contents, &mut io::sink())?,

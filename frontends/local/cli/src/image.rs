@@ -1,7 +1,10 @@
 //! Pulls, lists and removes images.
 
-use std::io::{self, IsTerminal};
+use std::fs::File;
+use std::io::{self, IsTerminal, Write};
+use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
+use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
 use indicatif::DecimalBytes;
@@ -11,6 +14,7 @@ use nova_local::profile::short_id;
 use nova_local::shares::SharedPaths;
 use nova_local_api::{ErrorCode, ImageRemoval, PruneImages, RemoveImage};
 use nova_proto::ids::ImageDigest;
+use nova_registry::unpack::{EXIT_INVALID, Job};
 use nova_registry::{PulledImage, Puller, find_by_id, parse_platform, stored_name};
 use serde::Serialize;
 
@@ -80,6 +84,16 @@ pub(crate) fn pull(home: &Home, args: &PullArgs) -> anyhow::Result<()> {
     }
 
     output::print(&format!("{}\n", image.id))
+}
+
+/// Runs a job for the pull that has started this process in a jail. That pull escapes and prints the error.
+pub(crate) fn unpack(job: &Job) -> anyhow::Result<ExitCode> {
+    // `Stdout` would split the data at line ends.
+    let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+
+    let Err(error) = job.run(io::stdin().lock(), output) else { return Ok(ExitCode::SUCCESS) };
+    writeln!(io::stderr(), "{error}")?;
+    Ok(ExitCode::from(EXIT_INVALID))
 }
 
 /// Makes `name` refer to `image`, and tells the user.

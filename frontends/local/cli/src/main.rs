@@ -145,6 +145,9 @@ enum Command {
         /// Shell to complete in
         shell: clap_complete::Shell,
     },
+    /// Decompress or flatten layers, inside a jail (internal)
+    #[command(hide = true, name = nova_registry::unpack::SUBCOMMAND)]
+    Unpack { job: nova_registry::unpack::Job },
     /// Write the manual pages into a directory (internal)
     #[command(hide = true)]
     Man {
@@ -187,6 +190,7 @@ fn execute(command: Command) -> anyhow::Result<ExitCode> {
         Command::Suggest(args) if args.is_for_cluster() => observe::suggest_in_cluster(&args)?,
         Command::Completions { shell } => manual::print_completions(shell)?,
         Command::Man { dir } => manual::write_pages(&dir)?,
+        Command::Unpack { job } => return image::unpack(&job),
         Command::Doctor(args) => return doctor::run(&args),
         command => return execute_locally(command),
     }
@@ -213,6 +217,7 @@ fn dispatch(home: &Home, command: Command) -> anyhow::Result<ExitCode> {
         Command::Exec(args) => return terminal::exec(home, &args),
         Command::Attach(args) => return terminal::attach(home, &args),
         Command::Start(args) => return terminal::start(home, &args),
+        Command::Unpack { job } => return image::unpack(&job),
         Command::Doctor(args) => return doctor::run(&args),
         Command::Cp(args) => cp::run(home, &args),
         Command::Fetch(args) => repo::fetch(home, &args),

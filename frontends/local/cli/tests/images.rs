@@ -297,10 +297,32 @@ fn names_the_wrong_architecture() {
 fn reports_truncated_archive() {
     let cache = Cache::new();
     let archive = Vec::from(docker_archive(&image_with("contents"), &["0/layer.tar"]));
-    for part in [&archive[..0], &archive[..600], &archive[..2560], &gzip(&archive)[..100]] {
+    for part in [&archive[..0], &archive[..600], &archive[..2560]] {
         fs::write(cache.path("app.tar"), part).unwrap();
         cache.assert_error("pull app.tar", "it is truncated");
     }
+}
+
+#[test]
+#[ignore = "nova: needs user namespaces and squashfs-tools"]
+fn reports_errors_from_jail() {
+    let cache = Cache::new();
+    fs::write(cache.path("app.tar"), &gzip(&image_with("contents").archive("app"))[..100]).unwrap();
+    cache.assert_error("pull app.tar", "it is truncated");
+
+    let mut forged = image_with("trusted");
+    forged.layers[0] = gzip(&image_with("malicious").layers[0]);
+    let truncated = Image::new().layer(&image_with([1; 2000]).layers[0][..1000]);
+    let invalid = image_with("").layer(Layer::new().symlink("a", ""));
+
+    for (image, expected) in [
+        (forged, "layout: layer 1: its contents do not match the diff ID"),
+        (truncated, r#"layout: "file": the layer is truncated"#),
+        (invalid, r#"layout: layer 2 is invalid: "a": invalid link target"#),
+    ] {
+        cache.assert_error(&format!("pull {}", image.write(&cache.path("layout"))), expected);
+    }
+    cache.assert_empty();
 }
 
 #[test]

@@ -2,21 +2,24 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
+use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use nova_testkit::oci::{Layer, busybox};
-use nova_testkit::programs::{try_run, write_script};
-use nova_testkit::wait_until;
+use nova_testkit::oci::{Image, Layer, busybox};
+use nova_testkit::programs::{installed, try_run, write_script};
+use nova_testkit::{wait_for, wait_until};
 use serde_json::Value;
 
 use crate::common::Host;
+use crate::images::gzip;
 
 const CONTAINER: &str = "run --isolation container";
+const DAC_OVERRIDE: u64 = 1 << 1;
 const NET_BIND_SERVICE: u64 = 1 << 10;
 
 /// A process of the node, as seen from the host.
@@ -47,7 +50,7 @@ impl Process {
         self.path("root").join(path.strip_prefix("/").unwrap()).symlink_metadata().is_ok()
     }
 
-    fn assert_jailed(&self, host: &Host, allowed_capabilities: u64) {
+    fn assert_confined(&self, allowed_capabilities: u64) {
         assert!(["mnt", "pid", "ipc"].iter().all(|kind| self.has_own_namespace(kind)), "{self:?}");
         assert!(self.status("Uid").split('\t').all(|uid| uid != "0"), "{self:?}");
         assert_eq!([self.status("NoNewPrivs"), self.status("Seccomp")], ["1", "2"], "{self:?}");
@@ -57,6 +60,10 @@ impl Process {
         }
 
         assert!(self.sees(Path::new("/dev/null")), "{self:?}");
+    }
+
+    fn assert_jailed(&self, host: &Host, allowed_capabilities: u64) {
+        self.assert_confined(allowed_capabilities);
         for path in ["node/key.pem", "node/ca.key", "workloads", "run/state", "/mnt/user/work", "/etc/passwd"] {
             assert!(!self.sees(&host.nova_home().join(path)), "{self:?} sees {path}");
         }
@@ -158,6 +165,70 @@ fn confines_image_tools() {
         assert!(error.contains("pid 1 sees /mnt/user: .local /mnt/user/.local/share/nova: images only"), "{error}");
         fs::remove_file(path).unwrap();
     }
+}
+
+/// Returns the process of `nova unpack` that runs a job of this kind.
+fn find_unpacker(kind: &str) -> Option<Process> {
+    let prefix = format!("/mnt/bin/nova\0unpack\0{{\"{kind}\"");
+    let pids = fs::read_dir("/proc").unwrap().filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
+
+    let mut processes = pids.map(|pid| Process { name: kind.to_owned(), pid });
+    processes.find(|process| fs::read_to_string(process.path("cmdline")).is_ok_and(|line| line.starts_with(&prefix)))
+}
+
+fn check_unpacker(host: &Host, kind: &str, other_image: &str) {
+    let process = wait_for(&format!("a process runs the job {kind}"), || find_unpacker(kind));
+    process.assert_confined(DAC_OVERRIDE);
+    assert!(process.has_own_namespace("net"), "{process:?}");
+
+    for path in ["blobs", "names.json", other_image, "/mnt/user/work", "/etc/passwd"] {
+        assert!(!process.sees(&host.nova_home().join("images").join(path)), "{process:?} sees {path}");
+    }
+
+    for mount in fs::read_to_string(process.path("mountinfo")).unwrap().lines() {
+        assert!(mount.split(' ').nth(5).unwrap().starts_with("ro"), "{process:?} can write to {mount}");
+    }
+}
+
+fn check_unpacking(host: &Host) {
+    let other = host.nova(&format!("pull {}", busybox().write(&host.dir().join("busybox"))));
+    let other = other.trim().trim_start_matches("sha256:");
+
+    // This converter reads nothing until its output has contents, so a large layer blocks the flattener.
+    let script =
+        format!("#!/bin/sh\nuntil test -s $2; do sleep 0.1; done; exec {} \"$@\"", installed("mksquashfs").display());
+    write_script(Path::new("/mnt/tools/mksquashfs"), &script);
+    let mut image = Image::new().layer(Layer::new().file("zeros", 0o644, vec![0; 8 << 20]));
+    image.layers[0] = gzip(&image.layers[0]);
+
+    // The decompressor runs for as long as its input is open.
+    let mut load = host.command("load").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut input = load.stdin.take().unwrap();
+    input.write_all(&gzip(&image.archive("app"))).unwrap();
+    check_unpacker(host, "decompress", other);
+
+    drop(input);
+    check_unpacker(host, "flatten", other);
+
+    let staging = fs::read_dir(host.nova_home().join("images/tmp")).unwrap().next().unwrap().unwrap();
+    let converted = staging.path().join("image/root.sqfs");
+    wait_until("the converter has its output", || converted.exists());
+    fs::write(converted, "continue").unwrap();
+    assert_eq!(load.wait_with_output().unwrap().stdout.trim_ascii(), image.id().as_bytes());
+}
+
+#[test]
+#[ignore = "nova: needs root and squashfs-tools"]
+fn confines_root_unpacking() {
+    let Some(host) = Host::enter(&confines_root_unpacking) else { return };
+    check_unpacking(&host);
+}
+
+#[test]
+#[ignore = "nova: needs root and squashfs-tools"]
+fn confines_rootless_unpacking() {
+    let Some(host) = Host::enter(&confines_rootless_unpacking) else { return };
+    check_unpacking(&host.rootless());
 }
 
 #[test]

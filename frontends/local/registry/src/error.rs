@@ -143,8 +143,6 @@ pub enum ContentError {
     DiffId { diff_id: ImageDigest },
     #[error("a manifest or configuration exceeds {max} bytes")]
     LargeDocument { max: u64 },
-    #[error("layer {number} is invalid: {cause}")]
-    InvalidLayer { number: usize, cause: io::Error },
     #[error(
         "the image is for {platforms}, but this host is linux/{arch}; build it with `--platform linux/{arch}`",
         arch = Arch::default()
@@ -216,7 +214,7 @@ impl ImageError {
     pub(crate) fn is_disk_full(&self) -> bool {
         match self {
             Self::Layer { cause, .. } => cause.is_disk_full(),
-            Self::Io(cause) | Self::Archive(ArchiveError::Decompress { cause }) => {
+            Self::Io(cause) => {
                 matches!(cause.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
             }
             _ => false,

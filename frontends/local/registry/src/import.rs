@@ -3,17 +3,16 @@
 //! The store is keyed by the digest of the configuration, which lists the digests of the uncompressed layers (diff
 //! IDs). Checking both ensures that no source can store other contents under the ID of a trusted image.
 
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, BufWriter, Read, Seek, Write};
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Read, Seek, Write};
+use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use nova_agent::guest::JailedTools;
+use nova_daemon::files::parent_dir;
 use nova_images::blobs::BlobCache;
-use nova_images::flatten::Tree;
 use nova_images::space::FloorWriter;
 use nova_images::store::{ImageStore, Staging};
-use nova_local::host;
 use nova_proto::ids::ImageDigest;
 use oci_spec::image::{Arch, Descriptor, Os};
 use serde::Deserialize;
@@ -21,6 +20,7 @@ use sha2::{Digest, Sha256};
 
 use crate::error::{ContentError, ImageError, PlatformError};
 use crate::progress::{LayerProgress, PullEvent, Reporter};
+use crate::unpack::{BUFFER_BYTES, Flattened, decompress, flatten, jailed_tools, layer_path};
 
 /// The limit of containerd and of the reference registry for manifests, doubled for long build histories.
 const MAX_DOCUMENT_BYTES: u64 = 8 << 20;
@@ -31,7 +31,6 @@ const MAX_INDEX_DEPTH: usize = 4;
 const MAX_CONCURRENT_DOWNLOADS: usize = 3;
 /// Time for which the layers of a failed pull wait for another attempt.
 const UNUSED_BLOB_LIFETIME: Duration = Duration::from_secs(24 * 3600);
-pub(crate) const BUFFER_BYTES: usize = 1 << 16;
 
 /// A registry, directory or archive.
 pub(crate) trait Source: Sync {
@@ -96,13 +95,6 @@ struct Contents {
 #[derive(Deserialize)]
 struct RootFs {
     diff_ids: Option<Vec<ImageDigest>>,
-}
-
-/// A verified layer.
-struct Layer {
-    /// Its key in the blob cache.
-    digest: ImageDigest,
-    tar: File,
 }
 
 impl Blob {
@@ -225,58 +217,47 @@ fn verify_and_add(
     }
 
     let staging = store.stage()?;
+    let tar_dir = staging.path().join("layers");
+    fs::create_dir(&tar_dir)?;
+
     let cache = store.blobs()?;
     let sizes: Vec<_> = manifest.layers.iter().map(|layer| layer.size).collect();
     reporter.report(PullEvent::Started { sizes: &sizes });
 
-    let layers = in_parallel(diff_ids.len(), |layer| {
+    let digests = in_parallel(diff_ids.len(), |layer| {
         let in_layer = |cause| ImageError::Layer { number: layer + 1, cause: Box::new(cause) };
         let progress = LayerProgress { reporter, layer };
 
         let digest = source.cache_layer(&manifest.layers[layer], &cache, &staging, progress).map_err(in_layer)?;
-        let tar = unpack(&cache, &digest, &diff_ids[layer], &staging).map_err(in_layer)?;
+        stage_layer(&cache, &digest, &diff_ids[layer], &layer_path(&tar_dir, layer)).map_err(in_layer)?;
         reporter.report(PullEvent::Verified { layer });
-        Ok(Layer { digest, tar })
+        Ok(digest)
     })?;
 
-    let digests: Vec<_> = layers.iter().map(|layer| layer.digest.clone()).collect();
     if store.find(manifest.id.as_str())?.is_none() {
         reporter.report(PullEvent::Converting);
-        host::require_user_namespaces()?;
-        let tools = JailedTools { launcher: host::require("nova-agent")? };
-        store.add(&staging, &manifest.id, &config, flatten(layers)?, &tools)?;
+        let tools = jailed_tools()?;
+        let Flattened { footprint, archive } = flatten(&tar_dir, digests.len())?;
+        store.add(&staging, &manifest.id, &config, footprint, archive, &tools)?;
     }
 
     Ok(store.set_layers(&staging, &manifest.id, &digests)?)
 }
 
-fn flatten(layers: Vec<Layer>) -> Result<Tree<File>, ImageError> {
-    let mut tree = Tree::new();
-    for (index, layer) in layers.into_iter().enumerate() {
-        tree.apply(layer.tar).map_err(|cause| ContentError::InvalidLayer { number: index + 1, cause })?;
+/// Puts the uncompressed form of a verified blob at `path`, and checks it against the diff ID.
+fn stage_layer(cache: &BlobCache, digest: &ImageDigest, diff_id: &ImageDigest, path: &Path) -> Result<(), ImageError> {
+    // A link only saves the copy below. It can fail while another import replaces the blob.
+    if digest == diff_id && cache.link(digest, path).is_ok() {
+        return Ok(());
     }
 
-    Ok(tree)
-}
-
-/// Returns the uncompressed form of a verified blob, and checks it against the diff ID.
-fn unpack(
-    cache: &BlobCache,
-    digest: &ImageDigest,
-    diff_id: &ImageDigest,
-    staging: &Staging,
-) -> Result<File, ImageError> {
     let blob = cache.open(digest)?.ok_or(ImageError::Evicted)?;
-    if digest == diff_id {
-        return Ok(blob);
-    }
-
-    let tar = tempfile::tempfile_in(staging.path())?;
-    let unpacked = copy_hashed(decompress(blob)?, FloorWriter::new(staging.path(), &tar))?;
+    let output = FloorWriter::new(parent_dir(path), File::create_new(path)?);
+    let unpacked = decompress(blob, |tar| copy_hashed(tar, output))?;
     if unpacked != *diff_id {
         return Err(ContentError::DiffId { diff_id: diff_id.clone() }.into());
     }
-    Ok(tar)
+    Ok(())
 }
 
 pub(crate) fn digest_of(mut file: &File) -> io::Result<ImageDigest> {
@@ -291,21 +272,6 @@ fn copy_hashed(input: impl Read, output: impl Write) -> io::Result<ImageDigest> 
     io::copy(&mut input, &mut output)?;
     output.flush()?;
     Ok(input.digest())
-}
-
-/// Detects gzip and zstd by their magic numbers, since media types are often wrong. Other data is passed through.
-pub fn decompress<'a>(mut reader: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
-    let mut magic = Vec::new();
-    reader.by_ref().take(4).read_to_end(&mut magic)?;
-
-    let reader: Box<dyn BufRead> =
-        Box::new(BufReader::with_capacity(BUFFER_BYTES, io::Cursor::new(magic.clone()).chain(reader)));
-    Ok(match magic[..] {
-        // eStargz layers have many members.
-        [0x1f, 0x8b, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(reader)),
-        [0x28, 0xb5, 0x2f, 0xfd] => Box::new(zstd::Decoder::with_buffer(reader)?),
-        _ => reader,
-    })
 }
 
 /// Reads a manifest, index or configuration.

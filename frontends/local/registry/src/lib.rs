@@ -1,11 +1,11 @@
 //! Fills the [image store](nova_images::store) from registries, OCI layouts and the archives of `docker save`.
 //!
 //! ```text
-//! pull --+--> remote --> registry --> transport --+--> import --> store
+//! pull --+--> remote --> registry --> transport --+--> import --> unpack --> store
 //!        +--> local ------------------------------+
 //! ```
 //!
-//! Every source is untrusted. Start at [`Puller`].
+//! Every source is untrusted, so layers are [unpacked in a jail](unpack). Start at [`Puller`].
 
 mod error;
 mod import;
@@ -19,11 +19,12 @@ mod remote;
 mod retry;
 mod tls;
 mod transport;
+pub mod unpack;
 
 pub use self::error::{
     ArchiveError, ContentError, ImageError, NameError, PlatformError, PullError, PullErrorKind, RegistryError, describe,
 };
-pub use self::import::{decompress, parse_platform, sha256};
+pub use self::import::{parse_platform, sha256};
 pub use self::local::{spool, spool_decompressed};
 pub use self::login::Login;
 pub use self::names::{find_by_id, parse_tag, source, stored_name, tag};

@@ -16,8 +16,9 @@ use oci_spec::image::{ANNOTATION_REF_NAME, Descriptor};
 use serde::Deserialize;
 
 use crate::error::{ArchiveError, ImageError};
-use crate::import::{BUFFER_BYTES, Blob, Document, Manifest, Source, decompress, import, read_document, sha256};
+use crate::import::{Blob, Document, Manifest, Source, import, read_document, sha256};
 use crate::progress::Reporter;
+use crate::unpack::{BUFFER_BYTES, decompress};
 
 const TRANSPORTS: [&str; 3] = ["oci", "oci-archive", "docker-archive"];
 const ARCHIVE_SUFFIXES: [&str; 4] = [".tar", ".tar.gz", ".tgz", ".tar.zst"];
@@ -126,8 +127,8 @@ pub fn spool<E: From<io::Error>>(
 }
 
 /// Like [`spool`], with the decompressed contents of `input`.
-pub fn spool_decompressed(store: &ImageStore, input: impl Read) -> io::Result<File> {
-    spool(store, |output| io::copy(&mut decompress(input)?, output).map(drop))
+pub fn spool_decompressed(store: &ImageStore, input: impl Read + Send) -> io::Result<File> {
+    spool(store, |output| decompress(input, |contents| io::copy(contents, output)).map(drop))
 }
 
 fn import_if_missing(
@@ -256,7 +257,12 @@ impl Archive {
     fn open(mut file: File, store: &ImageStore) -> Result<Self, ImageError> {
         let mut magic = [0; 5];
         if file.read_exact_at(&mut magic, 257).is_err() || magic != *b"ustar" {
-            file = spool_decompressed(store, &file).map_err(|cause| ArchiveError::Decompress { cause })?;
+            file = match spool_decompressed(store, &file) {
+                Err(cause) if cause.kind() == io::ErrorKind::InvalidData => {
+                    return Err(ArchiveError::Decompress { cause }.into());
+                }
+                spooled => spooled?,
+            };
         }
 
         match Self::index(&file) {

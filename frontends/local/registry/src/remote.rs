@@ -14,11 +14,12 @@ use nova_proto::ids::ImageDigest;
 use oci_spec::distribution::Reference;
 
 use crate::error::{ContentError, ImageError, NameError, RegistryError, describe};
-use crate::import::{BUFFER_BYTES, Blob, Document, Source, digest_of, import, sha256};
+use crate::import::{Blob, Document, Source, digest_of, import, sha256};
 use crate::login::Login;
 use crate::progress::{LayerProgress, PullEvent, Reporter};
 use crate::registry::{Registry, Repository};
 use crate::retry::Retries;
+use crate::unpack::BUFFER_BYTES;
 
 /// Lists mirrors as `[REGISTRY=]HOST[/PREFIX]`, separated by commas.
 const MIRRORS_VARIABLE: &str = "NOVA_REGISTRY_MIRRORS";
