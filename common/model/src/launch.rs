@@ -1,6 +1,7 @@
 //! The parameters with which the node agent starts a pod's guest.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
@@ -132,6 +133,18 @@ impl FromStr for RestartPolicy {
     }
 }
 
+impl fmt::Display for RestartPolicy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::No => f.write_str("no"),
+            Self::OnFailure(None) => f.write_str("on-failure"),
+            Self::OnFailure(Some(retries)) => write!(f, "on-failure:{retries}"),
+            Self::Always => f.write_str("always"),
+            Self::UnlessStopped => f.write_str("unless-stopped"),
+        }
+    }
+}
+
 /// Parses a signal as Docker does: `15`, `TERM`, `SIGTERM` or `SIGRTMIN+3`.
 pub fn parse_signal(text: &str) -> Result<u8, ValueError> {
     let upper = text.to_ascii_uppercase();
@@ -170,6 +183,13 @@ pub fn parse_volume_name(text: &str) -> Result<String, ValueError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn restart_policies_round_trip() {
+        for text in ["no", "on-failure", "on-failure:3", "always", "unless-stopped"] {
+            assert_eq!(text.parse::<RestartPolicy>().unwrap().to_string(), text);
+        }
+    }
 
     #[test]
     fn parses_signals() {

@@ -11,10 +11,11 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use bollard_stubs::models::{
-    ContainerConfig, EndpointSettings, HealthConfig, HostConfig, NetworkingConfig, RestartPolicy, RestartPolicyNameEnum,
+    ContainerConfig, EndpointSettings, HealthConfig, HostConfig, NetworkingConfig, RestartPolicyNameEnum,
 };
 use nova_local::compat::{self, Ignored, SettingError};
 use nova_local_api::{PublishedPort, WorkloadSpec};
+use nova_model::RestartPolicy;
 use nova_proto::container::ContainerOptions;
 use nova_proto::spec::{GuestSpec, HealthcheckSpec};
 use serde::Deserialize;
@@ -124,7 +125,7 @@ fn guest(config: &ContainerConfig, host: &HostConfig, warnings: &mut Vec<String>
         stop_signal: non_empty(&config.stop_signal),
         healthcheck: config.healthcheck.as_ref().map(healthcheck),
         memory_mib: memory_mib(host.memory),
-        restart: host.restart_policy.as_ref().and_then(restart_policy),
+        restart: restart_policy(host).map(|policy| policy.to_string()),
         mounts: mounts::translate(host, config.volumes.as_deref().unwrap_or_default())?,
         options: options(config, host, warnings)?,
         ..GuestSpec::default()
@@ -199,11 +200,15 @@ fn healthcheck(config: &HealthConfig) -> HealthcheckSpec {
     }
 }
 
-fn restart_policy(policy: &RestartPolicy) -> Option<String> {
-    match (policy.name?, positive(policy.maximum_retry_count)) {
-        (RestartPolicyNameEnum::EMPTY | RestartPolicyNameEnum::NO, _) => None,
-        (name @ RestartPolicyNameEnum::ON_FAILURE, Some(retries)) => Some(format!("{name}:{retries}")),
-        (name, _) => Some(name.to_string()),
+fn restart_policy(host: &HostConfig) -> Option<RestartPolicy> {
+    let policy = host.restart_policy.as_ref()?;
+    let retries = positive(policy.maximum_retry_count).map(|count| u32::try_from(count).unwrap_or(u32::MAX));
+
+    match policy.name? {
+        RestartPolicyNameEnum::EMPTY | RestartPolicyNameEnum::NO => None,
+        RestartPolicyNameEnum::ON_FAILURE => Some(RestartPolicy::OnFailure(retries)),
+        RestartPolicyNameEnum::ALWAYS => Some(RestartPolicy::Always),
+        RestartPolicyNameEnum::UNLESS_STOPPED => Some(RestartPolicy::UnlessStopped),
     }
 }
 
