@@ -15,13 +15,17 @@ use crate::note::Note;
 #[derive(Debug, thiserror::Error)]
 pub enum EmulationError {
     #[error(
-        "KVM does not work: {error}\nfix: {remedy}\nor pass `--allow-emulation`, which is slow and is not a security \
-         boundary"
+        "KVM does not work: {error}\n\
+         fix: {remedy}\n\
+         or pass `--allow-emulation`, which is slow and is not a security boundary"
     )]
     NestedNeedsKvm { error: KvmError, remedy: &'static str },
     #[error(
-        "KVM does not work: {error}\nfix: {remedy}\nor create the workload with weaker isolation:\n  `--isolation \
-         container` shares the host's kernel\n  `--allow-emulation` is slow and is not a security boundary"
+        "KVM does not work: {error}\n\
+         fix: {remedy}\n\
+         or create the workload with weaker isolation:\n  \
+         `--isolation container` shares the host's kernel\n  \
+         `--allow-emulation` is slow and is not a security boundary"
     )]
     NeedsKvm { error: KvmError, remedy: &'static str },
     #[error("failed to check KVM: {}", format_error_chain(.0))]
