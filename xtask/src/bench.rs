@@ -11,8 +11,8 @@ use anyhow::{bail, ensure};
 use serde::{Deserialize, Serialize};
 
 use crate::stage::Stage;
-use crate::tools::ToolSet;
-use crate::{lint, paths, pinned, report, setup};
+use crate::tools::{ToolSet, pinned};
+use crate::{lint, paths, report, setup};
 
 /// Arguments of `cargo xtask bench`.
 #[derive(clap::Args)]

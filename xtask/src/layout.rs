@@ -20,9 +20,10 @@ use std::process::Command;
 use anyhow::Context;
 
 use crate::arch::Arch;
-use crate::kernel::Kernel;
-use crate::pinned::{VHOST, VIRTIOFSD};
-use crate::{kernel, paths, report};
+use crate::tools::kernel;
+use crate::tools::kernel::Kernel;
+use crate::tools::pinned::{VHOST, VIRTIOFSD};
+use crate::{paths, report};
 
 pub(crate) const DOC_DIR: &str = "share/doc/nova-runtime";
 pub(crate) const SAMPLE_DIR: &str = "share/nova-runtime/etc";

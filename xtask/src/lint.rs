@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use serde::Deserialize;
 
 use self::Verdict::{NotRun, Passed};
-use crate::pinned::{ACTIONLINT, BUNDLED, DENY};
+use crate::tools::pinned::{ACTIONLINT, BUNDLED, DENY};
 use crate::{layout, paths, report};
 
 /// The feature set that CI both lints and tests.

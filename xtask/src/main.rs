@@ -1,11 +1,9 @@
 //! The project's task runner. Start with `cargo xtask demo`.
 
 mod apparmor;
-mod apt;
 mod arch;
 mod bench;
 mod book;
-mod cache;
 mod claims;
 mod cross;
 mod debug_build;
@@ -13,25 +11,16 @@ mod demo;
 mod dist;
 mod evidence;
 mod fuzz;
-mod images;
 mod install;
-mod kernel;
 mod lab;
 mod layout;
 mod lint;
-mod oci;
-mod packages;
 mod paths;
-mod pinned;
 mod policy_wasm;
-mod previous;
 mod report;
 mod setup;
-mod smoke;
-mod spire;
 mod stage;
 mod sudo;
-mod system;
 mod test;
 mod tools;
 mod transparency;
@@ -56,11 +45,11 @@ enum Command {
     /// Install the nova command with everything that it needs
     Install(install::Args),
     /// Build the container images for Kubernetes
-    Images(images::Args),
+    Images(dist::images::Args),
     /// Build the Debian package, tarball, images, chart and SBOM
     Dist(dist::Args),
     /// Install the Debian package on this machine, and try it with KVM
-    Smoke(smoke::Args),
+    Smoke(dist::smoke::Args),
     /// Run the tests and print a one-line summary
     Test(test::Args),
     /// Compare real clients and servers with and without the supervisor
@@ -94,9 +83,9 @@ fn main() -> ExitCode {
         Command::Demo(args) => demo::run(&args),
         Command::Lab(args) => lab::run(&args),
         Command::Install(args) => install::run(&args),
-        Command::Images(args) => images::run(&args),
+        Command::Images(args) => dist::images::run(&args),
         Command::Dist(args) => dist::run(&args),
-        Command::Smoke(args) => smoke::run(&args),
+        Command::Smoke(args) => dist::smoke::run(&args),
         Command::Test(args) => test::run(&args),
         Command::Transparency(args) => transparency::run(&args),
         Command::Bench(args) => bench::run(&args),

@@ -8,7 +8,7 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Context, bail};
 
-use crate::pinned::OPA;
+use crate::tools::pinned::OPA;
 use crate::{paths, report};
 
 const REGO_DIR: &str = "policy/rego";

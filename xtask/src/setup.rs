@@ -5,8 +5,7 @@ use std::process::ExitCode;
 use anyhow::ensure;
 use clap::ValueEnum;
 
-use crate::system;
-use crate::tools::{TOOLS, Tool, ToolSet};
+use crate::tools::{TOOLS, Tool, ToolSet, system};
 
 /// Arguments of `cargo xtask setup`.
 #[derive(clap::Args)]

@@ -8,9 +8,9 @@ use std::path::PathBuf;
 use serde_json::json;
 
 use crate::arch::Arch;
-use crate::pinned::{CONTAINERD, COREDNS, HELM, KUBECTL, KUBERNETES, Pinned, SPIRE, VHOST};
-use crate::tools::{TOOLS, Tool};
-use crate::{apt, kernel, paths};
+use crate::paths;
+use crate::tools::pinned::{CONTAINERD, COREDNS, HELM, KUBECTL, KUBERNETES, Pinned, SPIRE, VHOST};
+use crate::tools::{TOOLS, Tool, apt, kernel};
 
 /// Builds besides the current one. Only the slowest tests use them.
 #[derive(Default)]

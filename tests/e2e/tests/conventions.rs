@@ -7,7 +7,7 @@ use crate::source::{root, rust_files};
 #[test]
 fn conformance_links_to_existing_code() {
     let page = fs::read_to_string(root().join("docs/contributing/design-conformance.md")).unwrap();
-    let steps = fs::read_to_string(root().join("tests/e2e/tests/two_nodes/mod.rs")).unwrap();
+    let steps = fs::read_to_string(root().join("tests/e2e/tests/kubernetes/two_nodes/mod.rs")).unwrap();
     let sources = rust_files();
 
     let mut row_count = 0;

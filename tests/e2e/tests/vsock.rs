@@ -14,7 +14,7 @@ use nova_e2e::lab::artifacts::Artifacts;
 use nova_images::cpio::Archive;
 use nova_images::{ImageSpec, Machine, add_program};
 
-use crate::vm;
+use crate::machine::vm;
 
 /// Limit on QEMU's run time. A run takes about 20 s on a loaded machine.
 const RUN_TIMEOUT: Duration = Duration::from_secs(300);

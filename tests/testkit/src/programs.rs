@@ -33,7 +33,7 @@ pub fn find_program(name: &str) -> Option<PathBuf> {
     dirs.iter().map(|dir| dir.join(name)).find(|file| file.is_file())
 }
 
-/// Returns the directory of a package set in `xtask/src/packages.rs`. Panics if it is not installed.
+/// Returns the directory of a package set in `xtask/src/tools/packages.rs`. Panics if it is not installed.
 pub fn package_dir(name: &str) -> PathBuf {
     let text = std::env::var("NOVA_PACKAGES").unwrap_or_default();
     let dirs: Value = serde_json::from_str(&text).unwrap_or_default();

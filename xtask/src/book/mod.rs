@@ -12,7 +12,7 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, ensure};
 
 use crate::claims::{self, Topic};
-use crate::pinned::MDBOOK;
+use crate::tools::pinned::MDBOOK;
 use crate::{debug_build, layout, paths, report};
 
 /// The end of the entry in `SUMMARY.md` below which the programs' pages are listed.

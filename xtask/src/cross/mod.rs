@@ -8,9 +8,11 @@ use anyhow::ensure;
 use nix::sys::stat::{Mode, umask};
 
 use crate::arch::Arch;
-use crate::cache::Entry;
-use crate::pinned::VHOST;
-use crate::{images, kernel, layout, paths, report};
+use crate::dist::images;
+use crate::tools::cache::Entry;
+use crate::tools::kernel;
+use crate::tools::pinned::VHOST;
+use crate::{layout, paths, report};
 
 const TARGET: &str = "aarch64-unknown-linux-gnu";
 

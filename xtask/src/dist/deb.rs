@@ -9,7 +9,7 @@ use anyhow::Context;
 use serde_json::{Value, json};
 
 use super::VERSION;
-use crate::pinned::DEB;
+use crate::tools::pinned::DEB;
 use crate::{layout, paths, report};
 
 /// Packs the installation in `root/usr` into a package in the directory `output`.

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
 
-use super::{CHECKSUMS, VERSION, checksums, image_archive, platform_name, write_checksums};
+use super::{CHECKSUMS, VERSION, checksums, image_archive, images, platform_name, write_checksums};
 use crate::arch::Arch;
-use crate::{images, layout};
+use crate::layout;
 
 /// The output of `cargo xtask dist` on one architecture.
 struct Release<'a> {

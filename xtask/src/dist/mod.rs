@@ -1,8 +1,11 @@
 //! `cargo xtask dist`: builds the files of a release.
 
 mod deb;
+pub(crate) mod images;
 mod merge;
+mod oci;
 mod pgo;
+pub(crate) mod smoke;
 mod third_party;
 
 use std::fmt::Write;
@@ -18,9 +21,9 @@ use self::pgo::OptimizedSupervisors;
 use self::third_party::Inventory;
 use crate::arch::Arch;
 use crate::lint::{self, Verdict};
-use crate::pinned::HELM;
 use crate::tools::ToolSet;
-use crate::{images, layout, paths, report, setup};
+use crate::tools::pinned::HELM;
+use crate::{layout, paths, report, setup};
 
 const NAME: &str = "nova-runtime";
 const VERSION: &str = env!("CARGO_PKG_VERSION");

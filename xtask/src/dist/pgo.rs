@@ -8,8 +8,8 @@ use std::process::Command;
 
 use anyhow::{Context, ensure};
 
-use crate::pinned::ENVOY;
 use crate::tools::ToolSet;
+use crate::tools::pinned::ENVOY;
 use crate::{bench, paths, report, setup};
 
 const SUPERVISOR: &str = "nova-supervisor";

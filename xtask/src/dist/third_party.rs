@@ -9,10 +9,11 @@ use std::process::Command;
 use anyhow::Context;
 use serde_json::{Value, json};
 
-use super::{NAME, VERSION};
+use super::{NAME, VERSION, images};
 use crate::arch::Arch;
-use crate::pinned::{BUNDLED, SYFT};
-use crate::{images, kernel, layout, lint, paths, report};
+use crate::tools::kernel;
+use crate::tools::pinned::{BUNDLED, SYFT};
+use crate::{layout, lint, paths, report};
 
 const NOTICE_PREFIXES: [&str; 5] = ["COPYING", "COPYRIGHT", "LICENCE", "LICENSE", "NOTICE"];
 

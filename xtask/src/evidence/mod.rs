@@ -10,7 +10,8 @@ use self::document::{CheckResult, Environment, ItemResult, Report, Status};
 use crate::arch::Arch;
 use crate::claims::{self, Check, Item, Tool};
 use crate::test::{self, Outcome};
-use crate::{bench, fuzz, kernel, paths, report};
+use crate::tools::kernel;
+use crate::{bench, fuzz, paths, report};
 
 const REPORT_PATH: &str = "docs/concepts/evidence.md";
 

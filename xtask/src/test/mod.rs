@@ -4,6 +4,7 @@
 
 mod group;
 mod list;
+mod previous;
 mod rerun;
 mod runner;
 mod summary;
@@ -19,10 +20,11 @@ use self::group::{GROUPS, Group, Tier};
 use self::list::Test;
 use self::runner::{Pass, Runner};
 use self::summary::Summary;
-use crate::pinned::NEXTEST;
+use crate::dist::images;
 use crate::stage::Stage;
 use crate::tools::ToolSet;
-use crate::{claims, cross, dist, fuzz, images, lint, paths, previous, report, setup};
+use crate::tools::pinned::NEXTEST;
+use crate::{claims, cross, dist, fuzz, lint, paths, report, setup};
 
 /// Duration of each fuzz target in `--all`.
 pub(crate) const FUZZ_SECONDS: u64 = 10;

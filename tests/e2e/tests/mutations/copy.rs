@@ -20,8 +20,8 @@ const EXCLUDED_DIRS: [&str; 2] = [".git", "target"];
 
 /// Sources that start our programs with a cleared environment, which would leave their guards enabled.
 const LAUNCHERS: [&str; 4] = [
-    "cli",
     "frontends/agent/launcher/src/jailed.rs",
+    "frontends/local/cli",
     "frontends/local/common/src/client/spawn.rs",
     "relay-guest/src/init/children.rs",
 ];

@@ -15,7 +15,7 @@ use anyhow::Context;
 use nova_e2e::lab::artifacts::Artifacts;
 use nova_e2e::node_vm::{CMDLINE_FLAG, check_names};
 
-use crate::vm;
+use crate::machine::vm;
 
 /// Limit on QEMU's run time, by the host's clock. A run takes about 11 minutes on an idle core.
 const RUN_TIMEOUT: Duration = Duration::from_secs(2700);

@@ -157,7 +157,7 @@ fn run_image_as_new_user(machine: &Machine) {
 
 /// Runs the script of `cargo xtask smoke`, with emulation.
 fn run_smoke_test(machine: &Machine) {
-    fs::copy(nova_testkit::workspace_root().join("xtask/src/smoke.sh"), machine.share().join("smoke.sh")).unwrap();
+    fs::copy(nova_testkit::workspace_root().join("xtask/src/dist/smoke.sh"), machine.share().join("smoke.sh")).unwrap();
     machine.run("runuser --login user --command 'NOVA_ALLOW_EMULATION=1 bash /mnt/smoke.sh oci:/mnt/busybox'");
 }
 

@@ -8,7 +8,7 @@ use nova_e2e::kubernetes::{Cluster, NODES, wait_until};
 use nova_e2e::lab::artifacts::Artifacts;
 use nova_testkit::workspace_root;
 
-const PAGE: &str = include_str!("../../../../docs/kubernetes/tutorial.md");
+const PAGE: &str = include_str!("../../../../../docs/kubernetes/tutorial.md");
 /// Replaces `ID` in the page's commands.
 const DENIAL_ID: &str = "$(nova observe -n shop | awk '/invoices/ { id = $1 } END { print id }')";
 

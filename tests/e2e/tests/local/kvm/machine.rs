@@ -12,7 +12,7 @@ use nova_testkit::programs::{log_tail, try_run};
 use nova_testkit::{free_port, oci, wait_until_within, workspace_root};
 use tempfile::TempDir;
 
-use crate::host_image;
+use crate::machine::image;
 
 /// Sized for emulation on a busy machine.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(1200);
@@ -105,7 +105,7 @@ impl Machine {
     }
 
     fn boot(&mut self) {
-        let image = host_image::build("kvm-host", &script("image.sh"), "amd64");
+        let image = image::build("kvm-host", &script("image.sh"), "amd64");
         let port = free_port();
         let config = format!(
             "HostName 127.0.0.1\nPort {port}\nIdentityFile \"{}/key\"\nIdentitiesOnly yes\nBatchMode yes\n\
@@ -155,5 +155,5 @@ impl Drop for Machine {
 }
 
 fn script(name: &str) -> PathBuf {
-    workspace_root().join("tests/e2e/tests/kvm").join(name)
+    workspace_root().join("tests/e2e/tests/local/kvm").join(name)
 }

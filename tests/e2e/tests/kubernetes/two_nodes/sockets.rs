@@ -5,7 +5,7 @@ use nova_e2e::kubernetes::{Cluster, NODES, scripts_dir, wait_until};
 
 use super::release::clients_binary;
 
-const PAGE: &str = include_str!("../../../../docs/kubernetes/sockets.md");
+const PAGE: &str = include_str!("../../../../../docs/kubernetes/sockets.md");
 const NAMESPACE: &str = "sockets";
 const CALL_STOCK: &str = "/.nova/bin/nova-probe grpc --socket=/sockets/mesh.sock --host=stock --port=9000";
 /// The program `stock` of the examples: grpc-go's interop server, whose socket has the default mode.

@@ -6,7 +6,8 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, ensure};
 use nix::unistd::{AccessFlags, access};
 
-use crate::{apt, paths, report, sudo};
+use crate::tools::apt;
+use crate::{paths, report, sudo};
 
 const KVM_DEVICE: &str = "/dev/kvm";
 /// udev would undo a plain `chmod`. A rule in `/run` lasts until the next reboot.
@@ -38,7 +39,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     grant_kvm_access()?;
 
     let mut script = Command::new("bash");
-    script.arg(paths::root().join("xtask/src/smoke.sh")).arg(&args.image).env_remove("NOVA_ALLOW_EMULATION");
+    script.arg(paths::root().join("xtask/src/dist/smoke.sh")).arg(&args.image).env_remove("NOVA_ALLOW_EMULATION");
     ensure!(script.status()?.success(), "the smoke test failed");
     Ok(ExitCode::SUCCESS)
 }

@@ -25,7 +25,12 @@ pub(super) fn run(cluster: &Cluster) -> anyhow::Result<()> {
 fn deploy(cluster: &Cluster) -> anyhow::Result<()> {
     let labels = json!({"pod-security.kubernetes.io/enforce": "restricted"});
     cluster.apply(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": NS, "labels": labels}}))?;
-    cluster.apply(object("v1", "ConfigMap", "app", json!({"data": {"lifecycle.py": include_str!("lifecycle.py")}})))?;
+    cluster.apply(object(
+        "v1",
+        "ConfigMap",
+        "app",
+        json!({"data": {"lifecycle.py": include_str!("apps/lifecycle.py")}}),
+    ))?;
     wait_until("the ServiceAccount exists", || cluster.get(&format!("serviceaccount default -n {NS}")))?;
     cluster.apply(service("echo", json!([{"name": "http", "port": 80, "targetPort": 8080}])))?;
     expose_app(cluster, &APP_PORTS)?;

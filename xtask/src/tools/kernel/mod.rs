@@ -20,9 +20,10 @@ use anyhow::{Context, bail, ensure};
 
 use self::archive::{Archive, Keyring, Suite};
 use self::index::Package;
+use super::apt;
+use super::cache::Entry;
 use crate::arch::Arch;
-use crate::cache::Entry;
-use crate::{apt, report};
+use crate::report;
 
 /// Lists the URLs of Debian archives, separated by spaces. It replaces the defaults.
 const MIRROR_VARIABLE: &str = "NOVA_DEBIAN_MIRROR";

@@ -1,5 +1,13 @@
 //! External tools used by the demo, tests and benchmarks. To add one, add a row to [`TOOLS`].
 
+pub(crate) mod apt;
+pub(crate) mod cache;
+pub(crate) mod kernel;
+mod packages;
+pub(crate) mod pinned;
+mod spire;
+pub(crate) mod system;
+
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -10,10 +18,10 @@ use self::ToolSet::{
     Agents, Arm64, Bench, Build, Cluster, Dist, Docker, Images, Interop, Kubernetes, Kvm, Lab, LocalDemo, Memcheck,
     Microvm, Namespaces, Nova, Registry, Spire, Switch, Systemd,
 };
+use self::packages::PackageSet;
+use self::pinned::Pinned;
 use crate::arch::Arch;
-use crate::packages::{self, PackageSet};
-use crate::pinned::{self, Pinned};
-use crate::{apt, kernel, paths, report, system};
+use crate::{paths, report};
 
 /// A set of tools that are used together.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]

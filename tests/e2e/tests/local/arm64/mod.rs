@@ -11,7 +11,7 @@ use std::process::{Command, Stdio};
 use nova_testkit::programs::try_run;
 use nova_testkit::workspace_root;
 
-use crate::host_image;
+use crate::machine::image;
 
 /// Limits the host's run time, so that the test can print the console of a host that hangs.
 const TIMEOUT: &str = "40m";
@@ -20,8 +20,8 @@ const TIMEOUT: &str = "40m";
 #[ignore = "arm64: needs root, mmdebstrap, faketime and QEMU for arm64"]
 fn runs_containers_and_microvm() {
     let installation = std::env::var_os("NOVA_ARM64_INSTALLATION").expect("run `cargo xtask test --group arm64`");
-    let scripts = workspace_root().join("tests/e2e/tests/arm64");
-    let image = host_image::build("arm64-host", &scripts.join("image.sh"), "arm64");
+    let scripts = workspace_root().join("tests/e2e/tests/local/arm64");
+    let image = image::build("arm64-host", &scripts.join("image.sh"), "arm64");
 
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let share = dir.path();

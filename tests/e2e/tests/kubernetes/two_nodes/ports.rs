@@ -29,10 +29,10 @@ pub(super) fn run(cluster: &Cluster) -> anyhow::Result<()> {
 fn deploy(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.kubectl("create namespace ports")?;
     std::fs::create_dir_all(cluster.path("/run/ports"))?;
-    std::fs::write(cluster.path("/run/ports/ports.py"), include_str!("ports.py"))?;
+    std::fs::write(cluster.path("/run/ports/ports.py"), include_str!("apps/ports.py"))?;
     cluster.on("control", CREATE_FILES)?;
 
-    cluster.apply(include_str!("ports.yaml"))?;
+    cluster.apply(include_str!("apps/ports.yaml"))?;
     cluster.kubectl("wait pods -n ports --all --for=condition=Ready --timeout=5m").map(drop)
 }
 

@@ -58,15 +58,15 @@ impl ClientLogs {
 pub(super) fn deploy(cluster: &Cluster) -> anyhow::Result<()> {
     let apply = |manifests: &str| cluster.kubectl_input(&format!("apply -n {SHOP} --filename=-"), manifests);
     cluster.apply(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": SHOP}}))?;
-    let data = json!({"shop.py": include_str!("shop.py")});
+    let data = json!({"shop.py": include_str!("apps/shop.py")});
     apply(&json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "shop"}, "data": data}).to_string())?;
-    apply(include_str!("shop.yaml"))?;
+    apply(include_str!("apps/shop.yaml"))?;
 
     for name in ["redis", "api", "web"] {
         wait_rollout(cluster, SHOP, &format!("deployment/{name}"))?;
     }
 
-    apply(include_str!("clients.yaml"))?;
+    apply(include_str!("apps/clients.yaml"))?;
     wait_rollout(cluster, SHOP, "daemonset/client")?;
     ClientLogs(vec![String::new(); NODES.len()]).expect_only_successes(cluster)?;
 

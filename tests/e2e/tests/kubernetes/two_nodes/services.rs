@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::query;
 
-const SCRIPT: &str = include_str!("services.py");
+const SCRIPT: &str = include_str!("apps/services.py");
 /// A client on each node, with the kubelet's `ndots:5` and with the webhook's default.
 const CLIENTS: [(&str, Option<&str>); 2] = [("search", Some("5")), ("plain", None)];
 const REFUSED: &str = "ConnectionRefusedError";
@@ -18,7 +18,7 @@ pub(super) fn resolve_names(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 fn deploy(cluster: &Cluster) -> anyhow::Result<()> {
-    cluster.apply(include_str!("services.yaml"))?;
+    cluster.apply(include_str!("apps/services.yaml"))?;
     let never_ready = json!({"readinessGates": [{"conditionType": "example.com/never"}], "subdomain": "db"});
     let pods = [
         ("names", "web", 0, json!({})),

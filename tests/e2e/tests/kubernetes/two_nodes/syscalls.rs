@@ -25,7 +25,7 @@ pub(super) fn enforce_profiles(cluster: &Cluster) -> anyhow::Result<()> {
 fn run_cases(cluster: &Cluster) -> anyhow::Result<()> {
     let busybox = add_profile(cluster, CONFINED, "busybox", &[])?;
     let curl = add_profile(cluster, CONFINED, "curl", &["mkdir", "mkdirat"])?;
-    let pods = include_str!("syscalls.yaml").replace("BUSYBOX", &busybox).replace("CURL", &curl);
+    let pods = include_str!("apps/syscalls.yaml").replace("BUSYBOX", &busybox).replace("CURL", &curl);
     wait_until("the pods are admitted", || cluster.kubectl_input(&format!("apply -n {CONFINED} --filename=-"), &pods))?;
     containers_have_own_profiles(cluster)?;
     wait_for_event(cluster, "pair", "Denied exec of /usr/bin/curl")?;

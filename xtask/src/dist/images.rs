@@ -10,8 +10,8 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
+use super::oci::{Entry, ImageLayout, write_tar};
 use crate::arch::Arch;
-use crate::oci::{Entry, ImageLayout, write_tar};
 use crate::{lint, paths, report};
 
 const BIN_DIR: &str = "usr/local/bin";

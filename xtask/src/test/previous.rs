@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::cache::Entry;
+use crate::tools::cache::Entry;
 use crate::{paths, report};
 
 const PROGRAM: &str = "nova-supervisor";

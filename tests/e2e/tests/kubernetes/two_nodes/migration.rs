@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::wait_rollout;
 
-const GUIDE: &str = include_str!("../../../../docs/kubernetes/migrate.md");
+const GUIDE: &str = include_str!("../../../../../docs/kubernetes/migrate.md");
 /// The guide's shell blocks that move the namespace. Later ones are examples.
 const STAGES: usize = 4;
 /// Requests that must succeed after each stage. They take longer than Prometheus's scrape interval.
@@ -29,10 +29,10 @@ fn deploy(cluster: &Cluster) -> anyhow::Result<()> {
         cluster.kubectl(&format!("create namespace {namespace}"))?;
         cluster.apply(json!({
             "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "app", "namespace": namespace},
-            "data": {"main.py": include_str!("migration.py")},
+            "data": {"main.py": include_str!("apps/migration.py")},
         }))?;
     }
-    cluster.apply(include_str!("migration.yaml"))?;
+    cluster.apply(include_str!("apps/migration.yaml"))?;
 
     for name in ["store", "api", "web"] {
         start(cluster, "shop", name, "python", &format!("python3 /app/main.py {name}"))?;

@@ -35,7 +35,7 @@ fn deploy(cluster: &Cluster) -> anyhow::Result<Vec<String>> {
          kubectl create secret tls peer -n {NAMESPACE} --cert=peer.crt --key=peer.key"
     );
     cluster.on("control", &script)?;
-    cluster.kubectl_input(&format!("apply -n {NAMESPACE} --filename=-"), include_str!("clustered.yaml"))?;
+    cluster.kubectl_input(&format!("apply -n {NAMESPACE} --filename=-"), include_str!("apps/clustered.yaml"))?;
     wait_rollout(cluster, NAMESPACE, "statefulset/db")?;
 
     query(cluster, &format!("pods -n {NAMESPACE} -l app=db"), ".items[*].status.podIP")

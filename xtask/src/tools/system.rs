@@ -5,7 +5,8 @@ use std::process::Command;
 use anyhow::{Context, anyhow};
 use nova_distro::PackageManager;
 
-use crate::{apt, report, sudo};
+use super::apt;
+use crate::{report, sudo};
 
 /// Installs the equivalents of the given Debian packages, and returns an error for each that fails.
 pub(crate) fn install(debian_names: &[&'static str]) -> Vec<anyhow::Error> {

@@ -7,7 +7,7 @@ use std::sync::Once;
 
 use nix::unistd::geteuid;
 
-use crate::cache::Entry;
+use super::cache::Entry;
 use crate::{report, sudo};
 
 /// Node components other than Kubernetes itself. `busybox-static` is the only content of the test containers.

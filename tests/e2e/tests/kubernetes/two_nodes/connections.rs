@@ -7,7 +7,7 @@ use serde_json::json;
 use super::agent::Site;
 
 const NAMESPACE: &str = "connections";
-const SCRIPT: &str = include_str!("../../../clients/python/connections.py");
+const SCRIPT: &str = include_str!("../../../../clients/python/connections.py");
 const LIMIT: &str = "6000";
 /// More than the default limit.
 const CONNECTIONS: usize = 4500;

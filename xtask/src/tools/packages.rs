@@ -4,8 +4,9 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::cache::Entry;
-use crate::{pinned, report};
+use super::cache::Entry;
+use super::pinned;
+use crate::report;
 
 pub(crate) const MCP_PYTHON: PackageSet =
     PackageSet { name: "mcp-python", registry: Registry::PyPi, packages: &[("mcp", "2.4.1")] };

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use nova_proto::container::SAFE_CAPABILITIES;
 
-const POLICY: &str = include_str!("../../../deploy/apparmor/nova-runtime");
+const POLICY: &str = include_str!("../../../../deploy/apparmor/nova-runtime");
 
 #[test]
 fn allows_only_container_capabilities() {

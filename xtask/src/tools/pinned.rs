@@ -6,8 +6,9 @@ use std::process::Command;
 use anyhow::{Context, anyhow, ensure};
 
 use self::Source::{Conda, Crate, Custom, Go};
-use crate::cache::Entry;
-use crate::{apt, paths, report, spire};
+use super::cache::Entry;
+use super::{apt, spire};
+use crate::{paths, report};
 
 /// Dependencies with which tools parse their arguments, configuration and log filter. Optimizing them would take much
 /// of the build time.

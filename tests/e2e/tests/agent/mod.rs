@@ -1,0 +1,3 @@
+//! Tests of `nova-agent` that need a whole lab.
+
+mod ovs;

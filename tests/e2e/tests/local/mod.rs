@@ -1,0 +1,5 @@
+//! Tests of the installed `nova` command on hosts of their own.
+
+mod apparmor;
+mod arm64;
+mod kvm;
