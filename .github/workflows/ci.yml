@@ -35,8 +35,8 @@ jobs:
       - run: cargo xtask demo
       - run: cargo xtask test
 
-  # The merge tier needs root and Debian. It skips the group `host-net`, which the job above runs, and the group
-  # `kernel` unless the runner has Linux 6.16.
+  # The merge tier needs root and Debian. It skips the test that needs the host network, which the job above runs,
+  # and those that need Linux 6.16 unless the runner has it.
   merge:
     name: Merge tier
     runs-on: ubuntu-24.04

@@ -35,7 +35,7 @@ jobs:
           - arm64
           - mutations
           # With --all, the property tests in these groups get a new seed.
-          - unit,integration,interop
+          - core,agent,kubernetes,local
     runs-on: ubuntu-24.04
     container:
       image: rust:1.95-bookworm

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "interop: needs busybox"]
+    #[ignore = "needs interop tools (busybox)"]
     fn busybox_lists_entries_and_parents() {
         let mut child = Command::new("busybox")
             .args(["cpio", "-tv"])

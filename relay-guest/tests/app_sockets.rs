@@ -37,7 +37,7 @@ fn distinguishes_denied_from_refused() {
 }
 
 #[test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 fn sets_only_socket_supplementary_group() {
     assert!(geteuid().is_root(), "this test requires root");
     let args = ["exec", "--uid=64001", "--group=64002", "--", "grep", "-E", "^(Uid|Gid|Groups):", "/proc/self/status"];

@@ -82,7 +82,7 @@ fn pass_descriptor(stream: &UnixStream) -> Result<(), Errno> {
 }
 
 #[test]
-#[ignore = "kernel: needs Linux 6.16"]
+#[ignore = "needs user namespaces and Linux 6.16"]
 fn rejects_descriptors_from_app() {
     // The relay would have to close any descriptor that it received, and `close` can block.
     let mut guest = guest(true);

@@ -65,7 +65,7 @@ fn spawn_line_responder(mut host: Host) -> mpsc::Receiver<(Hello, String)> {
 }
 
 #[test]
-#[ignore = "interop: needs bash and user namespaces"]
+#[ignore = "needs user namespaces and interop tools (bash)"]
 fn routes_dependencies_on_shared_low_ports() {
     let script = r#"
         for to in db.t.nova:443 other.t.nova:443 mail.t.nova:25; do
@@ -88,7 +88,7 @@ fn routes_dependencies_on_shared_low_ports() {
 }
 
 #[test]
-#[ignore = "interop: needs curl and user namespaces"]
+#[ignore = "needs user namespaces and interop tools (curl)"]
 fn exposes_egress_sockets_in_read_only_dir() {
     let script = r#"
         stat -c '%n %a %F' "$DIR/egress" "$DIR/egress"/*; echo "$NOVA_EGRESS_SOCKET"
@@ -117,7 +117,7 @@ fn exposes_egress_sockets_in_read_only_dir() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn ingress_uses_non_loopback_source() {
     let addresses = [(Ipv4Addr::UNSPECIFIED, 8001), (WORKLOAD, 8002), (Ipv4Addr::LOCALHOST, 8003)];
     if std::env::var_os(APP_ENV).is_none() {
@@ -141,7 +141,7 @@ fn ingress_uses_non_loopback_source() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn reaches_only_listed_loopback_ports() {
     if std::env::var_os(APP_ENV).is_none() {
         let mut guest = guest("");
@@ -200,7 +200,7 @@ fn spawn_ping_responder(mut host: Host) -> mpsc::Receiver<Echo> {
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun"]
+#[ignore = "needs root (/dev/net/tun)"]
 fn unprivileged_app_can_ping() {
     if std::env::var_os(APP_ENV).is_some() {
         return run_ping_app();
@@ -268,7 +268,7 @@ fn receive_reply(mut ping: &Socket) -> (Ipv4Addr, u16, Vec<u8>) {
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun and ping"]
+#[ignore = "needs root and interop tools (/dev/net/tun, ping)"]
 fn system_ping_works_in_guest() {
     Command::new("ping").arg("-V").output().expect("ping is not on PATH: run `cargo xtask test --ci`");
     require_tun();
@@ -285,7 +285,7 @@ fn system_ping_works_in_guest() {
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun"]
+#[ignore = "needs root (/dev/net/tun)"]
 fn reports_missing_tun_device() {
     let hide_tun = "mount -t tmpfs none /dev/net && exec \"$@\"";
     let guest = guest_with_icmp("true");

@@ -31,7 +31,7 @@ fn read_complete(path: &Path) -> Option<String> {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn rejects_world_readable_config() {
     let mut guest = guest("exit 0");
     guest.config_mode = 0o644;
@@ -40,7 +40,7 @@ fn rejects_world_readable_config() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn rejects_extra_network_interface() {
     let guest = guest("touch $DIR/started");
     let add_interface = "ip link add v0 type veth peer name v1 && exec \"$@\"";
@@ -50,7 +50,7 @@ fn rejects_extra_network_interface() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn reports_missing_app() {
     let mut guest = guest("");
     guest.config["command"][0] = json!("/no/such/app");
@@ -59,7 +59,7 @@ fn reports_missing_app() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn sets_up_unprivileged_app_environment() {
     let guest =
         guest("cat /proc/net/fib_trie; cat /proc/self/status; env; cat $DIR/hosts; readlink /proc/self/fd/0; exit 42");
@@ -87,7 +87,7 @@ fn sets_up_unprivileged_app_environment() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn applies_env_only_to_app() {
     let mut guest = guest("exit 0");
     guest.config["env"]["LD_PRELOAD"] = json!("/no/such/library");
@@ -96,7 +96,7 @@ fn applies_env_only_to_app() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn warns_of_dependency_port_conflict() {
     let mut guest = guest("exit 0");
     let warning = "port 443 is used by both the app and dependency db.t.nova";
@@ -106,7 +106,7 @@ fn warns_of_dependency_port_conflict() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn app_cannot_inspect_relay() {
     // Worst case: the app runs as the same user as the relay. In a microVM their users differ.
     let guest = guest(
@@ -123,13 +123,13 @@ fn app_cannot_inspect_relay() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn starts_relay_before_app() {
     guest("test -S $DIR/guest_15080").expect_exit(0);
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn does_not_start_app_without_relay() {
     let mut guest = guest("touch $DIR/started");
     guest.config["relay"] = json!("/bin/false");
@@ -138,7 +138,7 @@ fn does_not_start_app_without_relay() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn exits_when_relay_dies() {
     let guest = guest(
         "for pid in $(cat /proc/$PPID/task/$PPID/children); do [ $pid = $$ ] || kill -9 $pid; done; exec sleep 1000",
@@ -148,7 +148,7 @@ fn exits_when_relay_dies() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn kills_escaped_app_when_relay_dies() {
     if std::env::var_os(APP_ENV).is_some() {
         leave_group_and_kill_relay();
@@ -171,7 +171,7 @@ fn leave_group_and_kill_relay() -> ! {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn stops_app_before_relay_on_sigterm() {
     let guest =
         guest("trap 'test -S $DIR/guest_15080 && exit 7' TERM; echo $$ > $DIR/pid; while :; do sleep 0.05; done");
@@ -182,7 +182,7 @@ fn stops_app_before_relay_on_sigterm() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn stop_request_requires_boot_token() {
     let guest = guest("trap 'exit 7' TERM; echo $$ > $DIR/pid; while :; do sleep 0.05; done");
     let child = guest.start();
@@ -207,7 +207,7 @@ fn stop_request_requires_boot_token() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn kills_orphans_on_exit() {
     let guest = guest(
         "setsid sh -c 'echo $$ > $DIR/orphan; exec sleep 1000' & until [ -s $DIR/orphan ]; do sleep 0.02; done; exit 3",

@@ -102,7 +102,7 @@ fn rejection_message(response: PushResponse) -> String {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn accepts_only_first_config() {
     let service = Service::start();
     service.configure();
@@ -113,7 +113,7 @@ fn accepts_only_first_config() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn ignores_empty_and_truncated_pushes() {
     let service = Service::start();
     drop(service.dial());
@@ -125,7 +125,7 @@ fn ignores_empty_and_truncated_pushes() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn accepts_retry_after_invalid_config() {
     let service = Service::start();
     let mut config = service.guest.config.clone();
@@ -146,7 +146,7 @@ fn accepts_retry_after_invalid_config() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn rejects_oversized_config_by_header() {
     let service = Service::start();
     let mut stream = service.dial();
@@ -157,7 +157,7 @@ fn rejects_oversized_config_by_header() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn exits_when_relay_dies() {
     let service = Service::start();
     service.configure();
@@ -168,7 +168,7 @@ fn exits_when_relay_dies() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn stops_relay_and_exits_on_sigterm() {
     let service = Service::start();
     service.configure();
@@ -179,7 +179,7 @@ fn stops_relay_and_exits_on_sigterm() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn exits_on_relay_ready_timeout() {
     let service = Service::start();
     let slow_relay = service.guest.path("slow");
@@ -202,7 +202,7 @@ fn documented_kata_config_is_service() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn does_not_leak_boot_token() {
     let service = Service::start();
     service.configure();

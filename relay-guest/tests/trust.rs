@@ -111,7 +111,7 @@ exit 3"#;
 const PRINT_TRUST: &str = "env; cat $DIR/trust/ca.pem $SSL_CERT_FILE; exit 42";
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn starts_without_ca_on_timeout() {
     let guest = Guest::new("env; ls $DIR/trust; exit 42", &[15001]);
     let (stdout, stderr) = guest.run();
@@ -121,7 +121,7 @@ fn starts_without_ca_on_timeout() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn installs_nothing_without_interception() {
     let guest = Guest::new("env; ls $DIR/trust; exit 42", &[15001]);
     guest.serve_ca(15001, "");
@@ -132,7 +132,7 @@ fn installs_nothing_without_interception() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn installs_ca_for_common_runtimes() {
     let guest = Guest::new(PRINT_TRUST, &[15001]);
     guest.serve_ca(15001, CA);
@@ -168,7 +168,7 @@ fn installs_ca_for_common_runtimes() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn fetches_ca_from_each_instance() {
     let guest = Guest::new(PRINT_TRUST, &[15001, 15002]);
     guest.serve_ca(15001, CA);
@@ -182,7 +182,7 @@ fn fetches_ca_from_each_instance() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn starts_despite_absent_instance() {
     let guest = Guest::new(PRINT_TRUST, &[15001, 15002]);
     guest.serve_ca(15002, CA);
@@ -192,7 +192,7 @@ fn starts_despite_absent_instance() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn installs_and_acks_ca_update() {
     let guest = Guest::new(WAIT_FOR_OTHER_CA, &[15001]);
     let (tx, rx) = channel();
@@ -223,7 +223,7 @@ fn installs_and_acks_ca_update() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn replaces_ca_after_supervisor_restart() {
     let guest = Guest::new(WAIT_FOR_OTHER_CA, &[15001]);
     let started = guest.path("started");
@@ -245,7 +245,7 @@ fn replaces_ca_after_supervisor_restart() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn declines_ca_if_app_started_without_one() {
     let guest = Guest::new("until [ -e $DIR/over ]; do sleep 0.01; done; ls $DIR/trust; exit 42", &[15001]);
     let done = guest.path("over");
@@ -267,7 +267,7 @@ fn declines_ca_if_app_started_without_one() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces and a system CA bundle"]
+#[ignore = "needs user namespaces (a system CA bundle)"]
 fn updates_system_bundle_only_in_guest() {
     let bundle = nova_proto::trust::SYSTEM_BUNDLE_PATHS.into_iter().find(|path| fs::exists(path).unwrap());
     let bundle = bundle.expect("this test requires a system CA bundle");

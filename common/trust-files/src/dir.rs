@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "userns: needs user namespaces"]
+    #[ignore = "needs user namespaces"]
     fn remounts_read_only_after_update() {
         if !nova_testkit::namespaces::enter_mountns(&remounts_read_only_after_update) {
             return;

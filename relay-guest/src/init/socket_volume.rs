@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test]
-    #[ignore = "root: needs root"]
+    #[ignore = "needs root"]
     async fn broker_connects_as_relay_user() {
         let volume = tempfile::tempdir().unwrap();
         let path = volume.path().join("app.sock");
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[tokio::test]
-    #[ignore = "root: needs root"]
+    #[ignore = "needs root"]
     async fn broker_survives_descriptors_in_flight() {
         const LIMIT: u64 = 200;
 

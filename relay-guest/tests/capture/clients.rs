@@ -26,7 +26,7 @@ fn run(script: &str) -> Node {
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun"]
+#[ignore = "needs root (/dev/net/tun)"]
 fn app_sees_client_address() {
     let node = run("
 import threading
@@ -47,7 +47,7 @@ for sender, receiver in (host, app), (app, host):
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun and dig"]
+#[ignore = "needs root and interop tools (/dev/net/tun, dig)"]
 fn client_address_stays_dialable() {
     run("
 import subprocess
@@ -57,7 +57,7 @@ assert subprocess.check_output('dig +short +tcp @10.1.2.3 localhost'.split()) ==
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun"]
+#[ignore = "needs root (/dev/net/tun)"]
 fn client_never_looks_local() {
     run("
 for client in '127.0.0.1 0.0.0.0 0.1.2.3 10.64.3.11 192.0.0.8 198.18.0.1 224.0.0.1 255.255.255.255'.split():
@@ -68,7 +68,7 @@ for client in '127.0.0.1 0.0.0.0 0.1.2.3 10.64.3.11 192.0.0.8 198.18.0.1 224.0.0
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun"]
+#[ignore = "needs root (/dev/net/tun)"]
 fn client_address_opens_no_private_port() {
     run("
 listed, private = (socket.create_server(('127.0.0.1', port)) for port in (81, 82))

@@ -11,7 +11,7 @@ use nova_testkit::{Node, NodeOptions, free_port};
 use super::{CaptureGuest, options};
 
 #[test]
-#[ignore = "root: needs /dev/net/tun, dig, BusyBox and Node.js"]
+#[ignore = "needs root and interop tools (/dev/net/tun, dig, BusyBox, Node.js)"]
 fn resolves_addresses_without_supervisor() {
     let node = Node::start_with(options());
     let script = r#"
@@ -35,7 +35,7 @@ node -e 'require("dns").resolve4("db", (error, addresses) => console.log(address
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun and dig"]
+#[ignore = "needs root and interop tools (/dev/net/tun, dig)"]
 fn forwards_srv_and_txt_for_granted_names() {
     let server = UdpSocket::bind(("127.0.0.1", free_port())).unwrap();
     let resolver = format!("servers = [\"{}\"]", server.local_addr().unwrap()).leak();
@@ -65,7 +65,7 @@ dig +noedns +short gone.test TXT | tr -cd x | wc -c
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun and dig"]
+#[ignore = "needs root and interop tools (/dev/net/tun, dig)"]
 fn silent_supervisor_yields_synthetic_address() {
     let node = Node::start_with(options());
     let script =

@@ -76,7 +76,7 @@ impl CaptureGuest {
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun"]
+#[ignore = "needs root (/dev/net/tun)"]
 fn local_networking_matches_docker() {
     let node = Node::start_with(options());
     let script = "

@@ -14,7 +14,7 @@ use super::{CaptureGuest, options};
 use crate::common::process_guest::expect_exit;
 
 #[test]
-#[ignore = "root: needs /dev/net/tun"]
+#[ignore = "needs root (/dev/net/tun)"]
 fn relays_bulk_data_and_half_close() {
     let node = Node::start_with(options());
     // The server speaks first, and echoes only after the client's half-close.
@@ -39,7 +39,7 @@ assert read_all(s) == data
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun"]
+#[ignore = "needs root (/dev/net/tun)"]
 fn connect_fails_with_fitting_errno() {
     let node = Node::start_with(options());
     let script = "
@@ -58,7 +58,7 @@ for address in ('denied.test', 80), ('203.0.113.9', 80), ('tcp.test', 5432), ('g
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun"]
+#[ignore = "needs root (/dev/net/tun)"]
 fn passes_resets_in_both_directions() {
     let node = Node::start_with(options());
     let (tx, results) = mpsc::channel();
@@ -84,7 +84,7 @@ s.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack('ii', 1, 0)); s.cl
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun"]
+#[ignore = "needs root (/dev/net/tun)"]
 fn delivers_last_bytes_after_app_exits() {
     let node = Node::start_with(options());
     let (tx, lengths) = mpsc::channel();
@@ -96,7 +96,7 @@ fn delivers_last_bytes_after_app_exits() {
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun"]
+#[ignore = "needs root (/dev/net/tun)"]
 fn delivers_last_response_after_app_exits() {
     let node = Node::start_with(options());
     let script = "
@@ -116,7 +116,7 @@ client = server.accept()[0]; client.sendall(b'x' * (16 << 20)); os._exit(0)
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun"]
+#[ignore = "needs root (/dev/net/tun)"]
 fn holds_syn_until_budget_allows() {
     let node = Node::start_with(options());
     let _upstream = Upstream::start(&node.addr(80, 5432), |mut stream| drop(stream.read(&mut [0])));
@@ -140,7 +140,7 @@ second.settimeout(30); second.send(b'x'); read_all(second)
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun"]
+#[ignore = "needs root (/dev/net/tun)"]
 fn resets_direct_connection_to_listener() {
     let node = Node::start_with(options());
     let script = "assert error_of(lambda: connect('192.0.0.8', 15006).recv(1)) == 'ECONNRESET'";
@@ -148,7 +148,7 @@ fn resets_direct_connection_to_listener() {
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun, curl, BusyBox and Node.js"]
+#[ignore = "needs root and interop tools (/dev/net/tun, curl, BusyBox, Node.js)"]
 fn stock_clients_need_no_proxy() {
     let node = Node::start_with(options());
     let upstream = Upstream::http(&node.addr(80, 8080));

@@ -28,7 +28,7 @@ fn start_server(address: &str, respond: fn(&[u8]) -> Vec<u8>) -> mpsc::Receiver<
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun"]
+#[ignore = "needs root (/dev/net/tun)"]
 fn relays_datagrams_of_any_size() {
     let node = Node::start_with(options());
     start_server(&node.addr(80, 8125), <[u8]>::to_vec);
@@ -45,7 +45,7 @@ for size in 0, 1, 1473, 65507:
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun"]
+#[ignore = "needs root (/dev/net/tun)"]
 fn reports_and_caches_denial() {
     let node = Node::start_with(options());
     let script = "
@@ -62,7 +62,7 @@ for _ in range(20):
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun"]
+#[ignore = "needs root (/dev/net/tun)"]
 fn recovers_from_revocation() {
     let node = Node::start_with(options());
     let received = start_server(&node.addr(80, 8125), <[u8]>::to_vec);
@@ -96,7 +96,7 @@ wait_for('echo')
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun"]
+#[ignore = "needs root (/dev/net/tun)"]
 fn opens_more_flows_than_supervisor_allows_at_once() {
     let node = Node::start_with(options());
     start_server(&node.addr(80, 8125), <[u8]>::to_vec);
@@ -110,7 +110,7 @@ for s in sockets + sockets[:1]:
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun, python3-statsd and logger"]
+#[ignore = "needs root and interop tools (/dev/net/tun, python3-statsd, logger)"]
 fn delivers_last_datagrams_after_app_exits() {
     let node = Node::start_with(options());
     let received = start_server(&node.addr(80, 8125), |_| Vec::new());
@@ -130,7 +130,7 @@ os._exit(0)'";
 }
 
 #[test]
-#[ignore = "root: needs /dev/net/tun, ntpdig and port 123"]
+#[ignore = "needs root and interop tools (/dev/net/tun, ntpdig, port 123)"]
 fn ntp_client_gets_time() {
     let node = Node::start_with(options());
     // A stratum 1 server whose clock agrees with the client's (RFC 5905, section 7.3).

@@ -32,7 +32,7 @@ fn share_host_programs(container: &mut Container) {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and BusyBox"]
+#[ignore = "needs root and nova tools"]
 fn console_rejects_boot_token() {
     let mut container = Container::new(IDLE);
     container.boot();
@@ -40,7 +40,7 @@ fn console_rejects_boot_token() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun, BusyBox and Python"]
+#[ignore = "needs root and nova tools"]
 fn container_cannot_open_vsock_or_user_namespace() {
     let mut container = Container::new(IDLE);
     share_host_programs(&mut container);
@@ -51,7 +51,7 @@ fn container_cannot_open_vsock_or_user_namespace() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and BusyBox"]
+#[ignore = "needs root and nova tools"]
 fn root_sees_only_its_container() {
     let script = "exec 2>&-; ps | grep -c 'nova-[ri]'; ls /proc/self/fd | xargs; grep CapBnd /proc/self/status
          for attempt in 'head -c1 /zero' 'head -c1 /share/zero' 'mknod /dev/zero2 c 1 5' 'ls /run/nova' \
@@ -65,7 +65,7 @@ fn root_sees_only_its_container() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and BusyBox"]
+#[ignore = "needs root and nova tools"]
 fn image_symlinks_stay_in_container() {
     let mut container = Container::new("ls /link/");
     container.write("host/passwd", "ghost:x:1:1:::\n");
@@ -89,7 +89,7 @@ fn image_symlinks_stay_in_container() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and BusyBox"]
+#[ignore = "needs root and nova tools"]
 fn root_needs_allow_root() {
     let mut container = Container::new(&format!("/id -u; {IDLE}"));
     share_host_programs(&mut container);

@@ -16,7 +16,7 @@ use self::fixture::{Container, IDLE, SIZE};
 use crate::common::{TOKEN, send_signal};
 
 #[test]
-#[ignore = "nova: needs root, crun and BusyBox"]
+#[ignore = "needs root and nova tools"]
 fn carries_streams_and_exit_code() {
     let mut container = Container::new("su web -c 'cat >/dev/stdout; echo error >/dev/stderr'; exit 42");
     container.config()["process"]["stdin"] = json!(true);
@@ -37,7 +37,7 @@ fn carries_streams_and_exit_code() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and BusyBox"]
+#[ignore = "needs root and nova tools"]
 fn provides_resizable_terminal() {
     // crun sets the size of an exec's terminal just after starting the process.
     let script = "trap 'exit 7' INT; until stty size 2>&- | grep -q 30; do :; done; echo $TERM $(stty size)
@@ -61,7 +61,7 @@ fn provides_resizable_terminal() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and BusyBox"]
+#[ignore = "needs root and nova tools"]
 fn sets_user_directory_and_environment() {
     let mut container = Container::new(&format!("echo $(id -u) $(id -G) $PWD $HOME $HOSTNAME $A; {IDLE}"));
     let process = &mut container.config()["process"];
@@ -79,7 +79,7 @@ fn sets_user_directory_and_environment() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and BusyBox"]
+#[ignore = "needs root and nova tools"]
 fn reports_start_failures() {
     let cases = [
         (json!({"args": ["missing"]}), 127, "missing"),
@@ -108,7 +108,7 @@ fn reports_start_failures() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and BusyBox"]
+#[ignore = "needs root and nova tools"]
 fn stops_with_stop_signal_then_kills() {
     let mut container = Container::new(&format!("trap 'echo bye; exit 3' QUIT; {IDLE}"));
     for (signal, timeout, stdout, code) in [(3, 600, "bye\n", 3), (15, 0, "", 137)] {
@@ -131,7 +131,7 @@ fn stops_with_stop_signal_then_kills() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and BusyBox"]
+#[ignore = "needs root and nova tools"]
 fn late_stop_keeps_exit_code() {
     let mut container = Container::new(IDLE);
 
@@ -155,7 +155,7 @@ fn late_stop_keeps_exit_code() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and BusyBox"]
+#[ignore = "needs root and nova tools"]
 fn stop_ends_wait_for_stalled_host() {
     let mut container = Container::new("exit 3");
     let main = container.start();
@@ -166,7 +166,7 @@ fn stop_ends_wait_for_stalled_host() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and BusyBox"]
+#[ignore = "needs root and nova tools"]
 fn disconnect_ends_process() {
     let mut container = Container::new(&format!("trap 'exit 3' TERM; {IDLE}"));
     let main = container.start();
@@ -187,7 +187,7 @@ fn disconnect_ends_process() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and BusyBox"]
+#[ignore = "needs root and nova tools"]
 fn kills_container_when_relay_exits() {
     let mut container = Container::new(IDLE);
     let main = container.start();
@@ -197,7 +197,7 @@ fn kills_container_when_relay_exits() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and BusyBox"]
+#[ignore = "needs root and nova tools"]
 fn reports_pid_in_container() {
     let mut container = Container::new("sleep 1000");
     let main = container.start();
@@ -210,7 +210,7 @@ fn reports_pid_in_container() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and BusyBox"]
+#[ignore = "needs root and nova tools"]
 fn reports_health_changes() {
     let mut container = Container::new("sleep 1000");
     let check = ["sh", "-c", "seq 100000; test ! -e /hang || sleep 1000"];
@@ -227,7 +227,7 @@ fn reports_health_changes() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and BusyBox"]
+#[ignore = "needs root and nova tools"]
 fn mounts_volumes_and_shares() {
     let mut container = Container::new(
         "cd /app; stat -c %u deps; echo $(ls deps) $(cat deps/runs /count /file source); echo x | tee -a deps/runs /count

@@ -14,7 +14,7 @@ use crate::shim::node::{MockNode, sha256};
 const SHIM: &str = env!("CARGO_BIN_EXE_nova-shim");
 
 #[test]
-#[ignore = "nova: needs root, crun and BusyBox"]
+#[ignore = "needs root and nova tools"]
 fn filters_main_exec_and_health_processes() {
     let mut container = Container::new(IDLE);
     container.guest.config["syscalls"] = json!(true);
@@ -39,7 +39,7 @@ fn filters_main_exec_and_health_processes() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and BusyBox"]
+#[ignore = "needs root and nova tools"]
 fn rejects_dynamically_linked_shim() {
     let mut container = Container::new("true");
     container.guest.config["syscalls"] = json!(true);

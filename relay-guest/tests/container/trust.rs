@@ -36,7 +36,7 @@ fn send(mut stream: &UnixStream, pem: &str) -> bool {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and BusyBox"]
+#[ignore = "needs root and nova tools"]
 fn installs_and_replaces_ca_while_running() {
     let root = pem("AAAA");
     let first = pem("AQID");
@@ -62,7 +62,7 @@ fn installs_and_replaces_ca_while_running() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and BusyBox"]
+#[ignore = "needs root and nova tools"]
 fn falls_back_to_host_roots() {
     let (mut container, mut host) = container(&format!("cat $SSL_CERT_FILE {BUNDLE} | grep -c BEGIN"));
     let main = container.start();
@@ -72,7 +72,7 @@ fn falls_back_to_host_roots() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and BusyBox"]
+#[ignore = "needs root and nova tools"]
 fn never_writes_ca_to_shared_directory() {
     let (mut container, mut host) = container("true");
     container.write("certs/ca-certificates.crt", &pem("AAAA"));
@@ -84,7 +84,7 @@ fn never_writes_ca_to_shared_directory() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and BusyBox"]
+#[ignore = "needs root and nova tools"]
 fn does_not_start_without_supervisor() {
     let (mut container, _host) = container("echo started");
     container.guest.config["ready_timeout_s"] = json!(3);

@@ -19,7 +19,7 @@ fn loader() -> &'static str {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn resolves_relative_path_and_proc_self_exe() {
     let fixture = Fixture::new();
     fs::create_dir(fixture.path("dir")).unwrap();
@@ -40,7 +40,7 @@ fn resolves_relative_path_and_proc_self_exe() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn denies_direct_loader_invocation() {
     let fixture = Fixture::new();
     let loader = loader();
@@ -55,7 +55,7 @@ fn denies_direct_loader_invocation() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn inaccessible_program_fails_with_eacces() {
     let fixture = Fixture::new();
     ["/usr/bin/setpriv", "/usr/bin/env", "/bin/echo"].into_iter().for_each(|program| fixture.node.allow(program));
@@ -93,7 +93,7 @@ fn inaccessible_program_fails_with_eacces() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn reports_custom_loader() {
     let fixture = Fixture::new();
     let loader = loader();
@@ -122,7 +122,7 @@ fn with_loader(usual: &str, other: &str) -> Vec<u8> {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn resolves_proc_self_to_thread_group_leader() {
     let fixture = Fixture::new();
     fixture.create_dirs(&["thread", "proc"]);
@@ -157,7 +157,7 @@ fn resolves_proc_self_to_thread_group_leader() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn dot_dot_leaves_bind_mount_of_root() {
     let fixture = Fixture::new();
     fixture.create_dirs(&["root", "bin"]);

@@ -19,7 +19,7 @@ const SCRIPT: &str = "
     exit 42";
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn init_starts_forwarder_and_filters_app() {
     let mut guest = ProcessGuest::shell(SCRIPT);
     guest.config["syscalls"] = json!(true);

@@ -14,7 +14,7 @@ use super::fixture::{Fixture, test_binary};
 const OVERLAY: &str = "-t overlay overlay -o lowerdir=image,upperdir=upper,workdir=work merged";
 
 #[test]
-#[ignore = "userns: needs user namespaces and overlayfs"]
+#[ignore = "needs user namespaces (overlayfs)"]
 fn runs_hard_link_after_inode_eviction() {
     let fixture = Fixture::new();
     fixture.create_dirs(&["image", "upper", "work", "merged"]);
@@ -58,7 +58,7 @@ fn runs_hard_link_after_inode_eviction() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn pins_hard_link_while_app_runs() {
     let fixture = Fixture::new();
     fs::copy("/bin/true", fixture.path("one")).unwrap();

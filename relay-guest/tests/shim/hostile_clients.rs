@@ -8,7 +8,7 @@ use nova_testkit::wait_for;
 use super::fixture::Fixture;
 
 #[test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 fn idle_connections_do_not_block_other_user() {
     assert!(geteuid().is_root(), "this test requires root");
     // Retry, because on a loaded machine the exec may outlast the forwarder's timeout for the first idle connection.
@@ -27,7 +27,7 @@ fn idle_connections_do_not_block_other_user() {
 }
 
 #[test]
-#[ignore = "kernel: needs Linux 6.16"]
+#[ignore = "needs user namespaces and Linux 6.16"]
 fn rejects_descriptors_before_plan() {
     // Otherwise any user could pass the forwarder a descriptor that blocks on `close`.
     let fixture = Fixture::new();

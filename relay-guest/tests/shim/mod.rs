@@ -35,7 +35,7 @@ fn exec_targets(fixture: &Fixture) -> Vec<ExecTarget> {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn reports_path_digest_and_arguments() {
     let fixture = Fixture::new();
     fixture.node.allow("/bin/echo");
@@ -51,7 +51,7 @@ fn reports_path_digest_and_arguments() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn failed_exec_uses_shell_exit_codes() {
     let fixture = Fixture::new();
     let run_failing = |command: &[&str]| {
@@ -78,7 +78,7 @@ fn failed_exec_uses_shell_exit_codes() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn installs_every_filter_in_plan() {
     let fixture = Fixture::new();
     fixture.node.add_filter(filter::deny_one(libc::SYS_getsid, ENOSYS));
@@ -88,7 +88,7 @@ fn installs_every_filter_in_plan() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn landlock_overrides_node_verdict() {
     let fixture = Fixture::new();
     let path = fixture.path("program");
@@ -105,7 +105,7 @@ fn landlock_overrides_node_verdict() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn landlock_allows_rename_but_not_proc_mem() {
     let fixture = Fixture::new();
     let read_test_memory = format!("read /proc/{}/mem", std::process::id());
@@ -124,7 +124,7 @@ fn landlock_allows_rename_but_not_proc_mem() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn script_requires_allowed_interpreter() {
     let fixture = Fixture::new();
     let script = fixture.path("script");
@@ -144,7 +144,7 @@ fn script_requires_allowed_interpreter() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn hashes_program_in_app_mount_namespace() {
     let fixture = Fixture::new();
     for dir in ["a", "b"] {
@@ -166,7 +166,7 @@ fn hashes_program_in_app_mount_namespace() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn denies_memfd_and_deleted_programs() {
     let fixture = Fixture::new();
     let mut app = fixture.app();
@@ -187,7 +187,7 @@ fn denies_memfd_and_deleted_programs() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn runs_many_pipelines() {
     let fixture = Fixture::new();
     for program in ["/bin/sh", "/usr/bin/tr", "/usr/bin/wc"] {
@@ -203,7 +203,7 @@ fn runs_many_pipelines() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn tolerates_processes_killed_mid_syscall() {
     let fixture = Fixture::new();
     fixture.node.allow("/bin/sh");
@@ -217,7 +217,7 @@ fn tolerates_processes_killed_mid_syscall() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn landlock_stops_exec_path_race() {
     let fixture = Fixture::new();
     fixture.create_dirs(&["a", "b"]);
@@ -248,7 +248,7 @@ fn landlock_stops_exec_path_race() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn fails_closed_until_node_recovers() {
     let fixture = Fixture::new();
     fixture.node.set_hold(Duration::ZERO);
@@ -273,7 +273,7 @@ fn fails_closed_until_node_recovers() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn ignores_late_verdict() {
     let fixture = Fixture::new();
     fixture.node.set_hold(Duration::ZERO);
@@ -289,7 +289,7 @@ fn ignores_late_verdict() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn validates_forwarder_uid_and_listener_fd() {
     let fixture = Fixture::new();
     fixture.node.allow("/bin/true");
@@ -301,7 +301,7 @@ fn validates_forwarder_uid_and_listener_fd() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn hold_time_extends_verdict_timeout() {
     let fixture = Fixture::new();
     fixture.node.set_hold(Duration::from_secs(60));
@@ -322,7 +322,7 @@ fn slow_to_close(linger: Duration) -> (TcpStream, TcpStream) {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn slow_close_does_not_block_syscalls() {
     // Long enough to serve as this test's hang deadline.
     let fixture = Fixture::new();
@@ -341,7 +341,7 @@ fn slow_close_does_not_block_syscalls() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn fails_closed_after_forwarder_dies() {
     let fixture = Fixture::new();
     let mut app = fixture.app();
@@ -352,7 +352,7 @@ fn fails_closed_after_forwarder_dies() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn reports_uninspectable_exec() {
     let fixture = Fixture::new();
     let mut app = fixture.app();
@@ -368,7 +368,7 @@ fn reports_uninspectable_exec() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn reports_forbidden_syscall_before_failing_it() {
     // The mock node allows every syscall.
     let fixture = Fixture::new();
@@ -383,7 +383,7 @@ fn reports_forbidden_syscall_before_failing_it() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn flushes_denials_on_sigterm() {
     let fixture = Fixture::new();
     let mut app = fixture.app();

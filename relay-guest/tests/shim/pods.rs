@@ -35,7 +35,7 @@ fn assert_fails_with(output: &Output, text: &str) {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn each_container_gets_verdicts_for_its_image() {
     let (fixture, narrow, wide) = pod();
     let command = ["sh", "-c", &format!("/bin/echo \"${{{TICKET_VARIABLE}-hidden}}\"")];
@@ -47,7 +47,7 @@ fn each_container_gets_verdicts_for_its_image() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn container_cannot_claim_another_image() {
     let (fixture, narrow, wide) = pod();
     let forged = Ticket { client: narrow.client, ..wide };
@@ -55,7 +55,7 @@ fn container_cannot_claim_another_image() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn stolen_ticket_does_not_widen_a_confined_app() {
     let (fixture, narrow, wide) = pod();
     fixture.node.allow_for(&narrow.image, SHIM);
@@ -66,7 +66,7 @@ fn stolen_ticket_does_not_widen_a_confined_app() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn container_cannot_impersonate_the_forwarder() {
     let (fixture, narrow, wide) = pod();
     fixture.kill_forwarder();

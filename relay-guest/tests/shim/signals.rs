@@ -5,7 +5,7 @@ use std::process::Command;
 use super::fixture::Fixture;
 
 #[test]
-#[ignore = "root: needs real-time priority"]
+#[ignore = "needs root (real-time priority)"]
 fn sigchld_does_not_interrupt_exec() {
     let chrt = Command::new("chrt").args(["--fifo", "1", "true"]).output().expect("failed to run chrt");
     assert!(chrt.status.success(), "this test requires real-time priority: {chrt:?}");

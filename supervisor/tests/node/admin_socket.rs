@@ -215,7 +215,7 @@ fn restricts_socket_to_owner_and_group() {
 }
 
 #[test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 fn rejects_other_user_despite_file_mode() {
     assert!(nix::unistd::geteuid().is_root(), "this test requires root");
     use std::os::unix::process::CommandExt;
@@ -267,7 +267,7 @@ fn replaces_only_own_stale_socket() {
 }
 
 #[test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 fn socket_of_another_user_is_not_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("admin.sock");

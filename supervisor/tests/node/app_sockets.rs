@@ -291,7 +291,7 @@ const MOUNT_SCRIPT: &str = r#"mount -t tmpfs -o mode=755,nosuid,nodev,noexec,nos
     mount --bind "$1" "$2" && mount -o remount,bind,ro "$2""#;
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn accepts_read_only_csi_mount() {
     if !nova_testkit::namespaces::enter_mountns(&accepts_read_only_csi_mount) {
         return;

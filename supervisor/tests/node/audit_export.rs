@@ -117,7 +117,7 @@ fn verify_accepts_only_recorded_deletions() {
 }
 
 #[test]
-#[ignore = "interop: needs Python with jsonschema"]
+#[ignore = "needs interop tools (Python with jsonschema)"]
 fn records_match_schema() {
     let mut node = start_node("rotate_bytes = 1048576\nretain_days = 1\ndenials_per_second = 1");
     let _upstream = tcp_upstream(&node);
@@ -185,7 +185,7 @@ fn decide_with_opa(node: &Node) -> Value {
 }
 
 #[test]
-#[ignore = "interop: needs OPA and jq"]
+#[ignore = "needs interop tools (OPA, jq)"]
 fn opa_agrees_with_export() {
     check_agreement(600);
 }

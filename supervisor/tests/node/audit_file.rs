@@ -101,7 +101,7 @@ fn mount_small_disk(dir: &std::path::Path, _: &nova_identity::DevCa) {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn denies_new_connections_on_low_disk() {
     if !namespaces::enter_netns_with_loopback(&denies_new_connections_on_low_disk) {
         return;

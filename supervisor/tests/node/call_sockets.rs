@@ -123,7 +123,7 @@ const WORKLOAD_SOCKET: &str = "mesh.service-a.t.nova_8443.sock";
 const GRPC_SOCKET: &str = "mesh.grpc.test_50051.sock";
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn serves_egress_on_pod_sockets() {
     if !namespaces::enter_mountns(&serves_egress_on_pod_sockets) {
         return;
@@ -167,7 +167,7 @@ fn serves_egress_on_pod_sockets() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn shares_socket_between_instances() {
     if !namespaces::enter_mountns(&shares_socket_between_instances) {
         return;
@@ -206,7 +206,7 @@ fn write_svids(dir: &Path, ca: &DevCa) {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn unready_instance_defers_to_peer() {
     if !namespaces::enter_mountns(&unready_instance_defers_to_peer) {
         return;
@@ -262,7 +262,7 @@ fn with_background_traffic(fixture: &mut BrokerFixture, work: impl FnOnce(&mut N
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn hands_over_to_peer_on_shutdown() {
     if !namespaces::enter_mountns(&hands_over_to_peer_on_shutdown) {
         return;
@@ -284,7 +284,7 @@ fn hands_over_to_peer_on_shutdown() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn queues_connections_during_restart() {
     if !namespaces::enter_mountns(&queues_connections_during_restart) {
         return;
@@ -299,7 +299,7 @@ fn queues_connections_during_restart() {
 }
 
 #[test]
-#[ignore = "interop: needs the Go clients and user namespaces"]
+#[ignore = "needs user namespaces and interop tools (the Go clients)"]
 fn serves_grpc_client_with_unix_target() {
     if !namespaces::enter_mountns(&serves_grpc_client_with_unix_target) {
         return;

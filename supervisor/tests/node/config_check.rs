@@ -221,7 +221,7 @@ fn check_and_run_report_same_error() {
 }
 
 #[test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 fn check_tests_access_as_configured_user() {
     assert!(nix::unistd::geteuid().is_root(), "this test requires root");
     let dir = tempfile::tempdir().unwrap();

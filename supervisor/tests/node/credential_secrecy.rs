@@ -31,7 +31,7 @@ fn logs_and_responses_contain_no_secret() {
 }
 
 #[test]
-#[ignore = "root: needs root to read the supervisor's /proc/PID/environ"]
+#[ignore = "needs root (to read the supervisor's /proc/PID/environ)"]
 fn environment_contains_no_credential() {
     assert_no_credential_leaks("environ");
 }

@@ -32,7 +32,7 @@ fn wait_for_token(node: &Node, server: &Upstream, pod: &str, token: &str) {
 }
 
 #[test]
-#[ignore = "interop: needs Vault"]
+#[ignore = "needs interop tools (Vault)"]
 fn injects_and_rotates_per_workload_secrets() {
     let vault = Vault::start();
     for (path, value) in [("t/x/bearer", X_SECRET), ("t/b/bearer", B_SECRET), ("t/service-a/bearer", "unlisted-secret")]
@@ -71,7 +71,7 @@ fn injects_and_rotates_per_workload_secrets() {
 }
 
 #[test]
-#[ignore = "interop: needs Vault"]
+#[ignore = "needs interop tools (Vault)"]
 fn serves_cached_secret_until_max_stale() {
     let mut vault = Vault::start();
     vault.put_secret("t/x/bearer", json!({"value": X_SECRET}));
@@ -96,7 +96,7 @@ fn serves_cached_secret_until_max_stale() {
 }
 
 #[test]
-#[ignore = "interop: needs Vault"]
+#[ignore = "needs interop tools (Vault)"]
 fn warns_about_missing_or_forbidden_path() {
     let vault = Vault::start();
     let deny = "path \"secret/data/nova/*\" { capabilities = [\"read\"] }
@@ -131,7 +131,7 @@ fn warns_about_missing_or_forbidden_path() {
 }
 
 #[test]
-#[ignore = "interop: needs Vault"]
+#[ignore = "needs interop tools (Vault)"]
 fn oversized_secret_does_not_block_others() {
     let vault = Vault::start();
     // b's secret is fetched first.
@@ -145,7 +145,7 @@ fn oversized_secret_does_not_block_others() {
 }
 
 #[test]
-#[ignore = "interop: needs Vault"]
+#[ignore = "needs interop tools (Vault)"]
 fn renews_and_reloads_token_file() {
     let vault = Vault::start();
     vault.put_secret("t/x/bearer", json!({"value": X_SECRET}));

@@ -76,7 +76,7 @@ fn readable_range(line: &str) -> Option<(u64, u64)> {
 }
 
 #[test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 fn isolates_keys_between_supervisors() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root");
     let shared = start_supervisor(None);
@@ -105,7 +105,7 @@ fn isolates_keys_between_supervisors() {
 }
 
 #[test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 fn wipes_key_of_removed_endpoint() {
     let shared = start_supervisor(None);
     assert!(memory_contains(&shared.node, &shared.key_b));

@@ -73,7 +73,7 @@ fn run_after_boot(script: &str) -> String {
 }
 
 #[test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 fn netns_allows_ping_and_disables_forwarding() {
     let script = "create_netns; ip netns exec nova sysctl -qw net.ipv4.ip_forward=1\n\
         create_netns; ip netns exec nova sysctl -n net.ipv4.ip_forward net.ipv4.ping_group_range\n\
@@ -83,7 +83,7 @@ fn netns_allows_ping_and_disables_forwarding() {
 }
 
 #[test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 fn upgrade_checks_config_as_service_user() {
     let upgrade =
         "deploy/upgrade/upgrade.sh --config /run/%.toml --installed /run/%/nova-supervisor --timeout 0 /run/new || :";

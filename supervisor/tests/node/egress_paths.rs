@@ -340,7 +340,7 @@ fn originates_tls_on_explicit_port() {
 }
 
 #[test]
-#[ignore = "root: needs port 443"]
+#[ignore = "needs root (port 443)"]
 fn originates_tls_on_default_port_443() {
     let node = Node::start();
     std::net::TcpListener::bind(node.addr(90, 443)).expect("this test requires permission to bind port 443");

@@ -8,7 +8,7 @@ use nova_testkit::{Node, NodeOptions};
 const PLAIN_PORT: u16 = 8080;
 
 #[test]
-#[ignore = "interop: needs h2spec"]
+#[ignore = "needs interop tools (h2spec)"]
 fn passes_h2spec() {
     let h2spec = installed("h2spec");
     let rule = "  - {id: h2spec-to-a-plain, tenant: t, from: {cidr: 127.0.0.1/32}, \

@@ -216,7 +216,7 @@ fn rejects_endless_or_stalled_header() {
 }
 
 #[test]
-#[ignore = "root: needs root to read the supervisor's /proc/PID/fd"]
+#[ignore = "needs root (to read the supervisor's /proc/PID/fd)"]
 fn bounds_buffering_for_stalled_reader() {
     for half_close in [true, false] {
         let node = Arc::new(Node::start_with(NodeOptions { half_close, ..NodeOptions::default() }));
@@ -263,7 +263,7 @@ fn bounds_buffering_for_stalled_reader() {
 }
 
 #[test]
-#[ignore = "root: needs root to read the supervisor's /proc/PID/fd"]
+#[ignore = "needs root (to read the supervisor's /proc/PID/fd)"]
 fn stalled_app_does_not_block_neighbor() {
     let node = Node::start();
     let before = node.fd_count();

@@ -79,7 +79,7 @@ fn serves_neighbour_during_connection_flood() {
 }
 
 #[test]
-#[ignore = "root: needs root to read the supervisor's /proc/PID/fd"]
+#[ignore = "needs root (to read the supervisor's /proc/PID/fd)"]
 fn accounts_for_fds_of_unread_links() {
     // On a framed link, EOF is a record, which may not fit into a full socket buffer.
     let node = Node::start_with(NodeOptions { half_close: false, ..NodeOptions::default() });

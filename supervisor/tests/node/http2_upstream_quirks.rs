@@ -156,7 +156,7 @@ fn unread_downloads_do_not_block_streams() {
 }
 
 #[test]
-#[ignore = "root: needs root to read the supervisor's /proc/PID/fd"]
+#[ignore = "needs root (to read the supervisor's /proc/PID/fd)"]
 fn abandoned_upload_leaks_no_connection() {
     let node = Node::start();
     let _host = start_upstream(&node, |h2, stream, _| {

@@ -89,7 +89,7 @@ fn rejects_wrong_boot_token() {
 }
 
 #[test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 fn rejects_wrong_uid_on_guest_socket() {
     assert!(rustix::process::getuid().is_root(), "this test needs root");
     let node = Node::start();

@@ -143,7 +143,7 @@ fn never_shares_published_port() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn published_port_admits_overlapping_network() {
     if !enter_netns_with_loopback(&published_port_admits_overlapping_network) {
         return;
@@ -158,7 +158,7 @@ fn published_port_admits_overlapping_network() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn uses_addresses_of_host() {
     if !enter_netns_with_loopback(&uses_addresses_of_host) {
         return;

@@ -61,7 +61,7 @@ fn is_ping_record(record: &Value) -> bool {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn sends_own_payload_from_workload_address() {
     if !enter_netns_with_loopback(&sends_own_payload_from_workload_address) {
         return;
@@ -99,7 +99,7 @@ fn sends_own_payload_from_workload_address() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn drops_ungranted_ping() {
     if !enter_netns_with_loopback(&drops_ungranted_ping) {
         return;
@@ -133,7 +133,7 @@ fn drops_ungranted_ping() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn never_pings_local_workload() {
     if !enter_netns_with_loopback(&never_pings_local_workload) {
         return;
@@ -156,7 +156,7 @@ fn never_pings_local_workload() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn enforces_ping_rate_per_rule() {
     if !enter_netns_with_loopback(&enforces_ping_rate_per_rule) {
         return;
@@ -186,7 +186,7 @@ fn enforces_ping_rate_per_rule() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn ignores_forged_replies() {
     if !enter_netns_with_loopback(&ignores_forged_replies) {
         return;
@@ -226,7 +226,7 @@ fn ignores_forged_replies() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn separates_guests_with_same_identifier() {
     if !enter_netns_with_loopback(&separates_guests_with_same_identifier) {
         return;
@@ -265,7 +265,7 @@ fn separates_guests_with_same_identifier() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn bounds_in_flight_pings_per_endpoint() {
     if !enter_netns_with_loopback(&bounds_in_flight_pings_per_endpoint) {
         return;
@@ -298,7 +298,7 @@ fn bounds_in_flight_pings_per_endpoint() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn revokes_in_flight_ping() {
     if !enter_netns_with_loopback(&revokes_in_flight_ping) {
         return;
@@ -338,7 +338,7 @@ fn revokes_in_flight_ping() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn reports_unavailable_ping_socket() {
     if !enter_netns_with_loopback(&reports_unavailable_ping_socket) {
         return;
@@ -353,7 +353,7 @@ fn reports_unavailable_ping_socket() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn explains_ping_decisions() {
     if !enter_netns_with_loopback(&explains_ping_decisions) {
         return;
@@ -372,7 +372,7 @@ fn explains_ping_decisions() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn closes_link_on_invalid_message() {
     if !enter_netns_with_loopback(&closes_link_on_invalid_message) {
         return;

@@ -56,7 +56,7 @@ fn local_routes() -> String {
 }
 
 #[test]
-#[ignore = "host-net: needs user namespaces and the initial network namespace"]
+#[ignore = "needs user namespaces and host network"]
 fn rejects_initial_network_namespace() {
     std::fs::metadata("/proc/sys/net/core/netdev_budget").expect("this test requires the initial network namespace");
     assert!(matches!(spawn_helper(SUBNET), Err(RouteError::InitialNamespace)));
@@ -65,7 +65,7 @@ fn rejects_initial_network_namespace() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn rejects_namespace_with_ip_forwarding() {
     if enter_netns(&rejects_namespace_with_ip_forwarding) {
         std::fs::write("/proc/sys/net/ipv4/ip_forward", "1").expect("root of the namespace");
@@ -74,7 +74,7 @@ fn rejects_namespace_with_ip_forwarding() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn rejects_subnet_containing_host_address() {
     if enter_netns(&rejects_subnet_containing_host_address) {
         namespaces::ip("link add out0 type veth peer name out1");
@@ -86,7 +86,7 @@ fn rejects_subnet_containing_host_address() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn rejects_address_outside_subnet() {
     if enter_netns(&rejects_address_outside_subnet) {
         let helper = spawn_helper(SUBNET).unwrap();
@@ -99,7 +99,7 @@ fn rejects_address_outside_subnet() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn helper_keeps_only_cap_net_admin() {
     if enter_netns(&helper_keeps_only_cap_net_admin) {
         let helper = spawn_helper(SUBNET).unwrap();
@@ -115,7 +115,7 @@ fn helper_keeps_only_cap_net_admin() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn makes_added_address_local() {
     if enter_netns(&makes_added_address_local) {
         let a = ip("10.64.3.11");
@@ -148,7 +148,7 @@ fn makes_added_address_local() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn supports_ipv6_addresses() {
     if enter_netns(&supports_ipv6_addresses) {
         let a = ip("fd00:64::11");
@@ -161,7 +161,7 @@ fn supports_ipv6_addresses() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn supports_dual_stack_subnets() {
     if enter_netns(&supports_dual_stack_subnets) {
         let helper = spawn_helper("10.64.3.0/24 fd00:64::/64").unwrap();
@@ -189,7 +189,7 @@ fn supports_dual_stack_subnets() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn removes_routes_when_channel_closes() {
     if enter_netns(&removes_routes_when_channel_closes) {
         let helper = spawn_helper(SUBNET).unwrap();
@@ -207,7 +207,7 @@ fn removes_routes_when_channel_closes() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn resynchronizes_after_helper_timeout() {
     if enter_netns(&resynchronizes_after_helper_timeout) {
         let a = ip("10.64.3.11");
@@ -230,7 +230,7 @@ fn resynchronizes_after_helper_timeout() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn removes_stale_routes_but_not_foreign() {
     if enter_netns(&removes_stale_routes_but_not_foreign) {
         let helper = spawn_helper(SUBNET).unwrap();
@@ -249,7 +249,7 @@ fn removes_stale_routes_but_not_foreign() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn keeps_route_until_last_instance_releases() {
     if enter_netns(&keeps_route_until_last_instance_releases) {
         let subnets = "10.64.3.0/24 fd00:64::/64";
@@ -275,7 +275,7 @@ fn keeps_route_until_last_instance_releases() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn removes_stale_routes_of_other_slot() {
     if enter_netns(&removes_stale_routes_of_other_slot) {
         let address = ip("10.64.3.11");
@@ -291,7 +291,7 @@ fn removes_stale_routes_of_other_slot() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn rejects_slot_in_use() {
     if enter_netns(&rejects_slot_in_use) {
         let first = spawn_helper(SUBNET).unwrap();
@@ -304,7 +304,7 @@ fn rejects_slot_in_use() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn only_verifies_external_routes() {
     if enter_netns(&only_verifies_external_routes) {
         namespaces::ip("link set lo up");

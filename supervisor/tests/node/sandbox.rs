@@ -37,7 +37,7 @@ fn filters_every_thread() {
 }
 
 #[test]
-#[ignore = "kernel: needs Landlock"]
+#[ignore = "needs user namespaces and Linux 6.16 (Landlock)"]
 fn reads_only_configured_directories() {
     let [granted, unrelated] = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let sections = format!("[sandbox]\nread = [{:?}]\n", granted.path());
@@ -59,7 +59,7 @@ fn reads_only_configured_directories() {
 }
 
 #[test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 fn production_rejects_root() {
     let dir = tempfile::tempdir().unwrap();
     assert_rejected(dir.path(), "", "allow_root = true");

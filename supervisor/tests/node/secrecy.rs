@@ -111,7 +111,7 @@ fn output_contains_no_secret() {
 }
 
 #[test]
-#[ignore = "root: needs root to read the supervisor's /proc/PID/environ"]
+#[ignore = "needs root (to read the supervisor's /proc/PID/environ)"]
 fn environment_contains_no_secret() {
     assert_no_secret_leaks("environ");
 }

@@ -99,7 +99,7 @@ fn find_libfaketime() -> PathBuf {
 }
 
 #[test]
-#[ignore = "interop: needs faketime"]
+#[ignore = "needs interop tools (faketime)"]
 fn logs_clock_jump_and_keeps_connections() {
     let library: &'static str = find_libfaketime().display().to_string().leak();
     let env = vec![

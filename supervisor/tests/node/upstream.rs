@@ -368,7 +368,7 @@ fn originates_opaque_tls_without_alpn() {
 }
 
 #[test]
-#[ignore = "root: needs port 443"]
+#[ignore = "needs root (port 443)"]
 fn defaults_to_443_only_when_originating_tls() {
     let plaintext_rule = "  - id: x-to-bare\n    tenant: t\n    from: {workload: x}\n    to: {external: bare.test, port: 443, addresses: \
                 [NET.80/32]}\n    http: {methods: [GET], paths: ['/**']}\n    tls: none\n";

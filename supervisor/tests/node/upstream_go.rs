@@ -40,7 +40,7 @@ fn get(link: &mut GuestStream, target: &str) -> Value {
 }
 
 #[test]
-#[ignore = "interop: needs the Go clients"]
+#[ignore = "needs interop tools (the Go clients)"]
 fn negotiates_version_with_go_server() {
     let program = go_clients();
     for (http2, protocol, max_connections) in [(true, "HTTP/2.0", 2), (false, "HTTP/1.1", 16)] {

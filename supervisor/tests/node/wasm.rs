@@ -38,7 +38,7 @@ fn assert_decision(node: &Node, path: &str, status: u16, engine: &str) {
 
 #[cfg(feature = "wasm")]
 #[test]
-#[ignore = "kernel: needs Landlock"]
+#[ignore = "needs user namespaces and Linux 6.16 (Landlock)"]
 fn enforces_wasm_bundles_in_sandbox() {
     let node = start_production_node("");
     nova_testkit::kernel::assert_filtered(node.pid);

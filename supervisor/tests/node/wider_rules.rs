@@ -95,7 +95,7 @@ fn passes_other_protocols() {
 }
 
 #[test]
-#[ignore = "root: needs ports 80 and 443"]
+#[ignore = "needs root (ports 80 and 443)"]
 fn upgrades_only_matching_requests() {
     let node = Node::start_with(options(80, json!({"to": {"port": 443}})));
     let plain = Upstream::http(&node.addr(81, 80));
@@ -108,7 +108,7 @@ fn upgrades_only_matching_requests() {
 }
 
 #[test]
-#[ignore = "root: needs port 443"]
+#[ignore = "needs root (port 443)"]
 fn upgrade_survives_passthrough_rule() {
     // In the second case, the passthrough rule is the preferred one.
     let plain = json!({"credential": null, "to": {"port": 443, "addresses": null}});
@@ -124,7 +124,7 @@ fn upgrade_survives_passthrough_rule() {
 }
 
 #[test]
-#[ignore = "root: needs ports 80 and 443"]
+#[ignore = "needs root (ports 80 and 443)"]
 fn upgrade_stays_within_ceiling() {
     let options = options(80, json!({"to": {"port": 443}}));
     let rules = options.rules.clone();

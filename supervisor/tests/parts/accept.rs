@@ -106,7 +106,7 @@ impl Drop for StopGuard<'_> {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn fails_over_to_other_instance_on_drain() {
     if !namespaces::enter_netns_with_loopback(&fails_over_to_other_instance_on_drain) {
         return;

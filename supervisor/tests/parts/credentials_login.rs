@@ -74,7 +74,7 @@ fn open(url: ServiceUrl, uid: Option<u32>, ca: Option<PathBuf>, login: VaultLogi
 }
 
 #[test]
-#[ignore = "interop: needs Vault"]
+#[ignore = "needs interop tools (Vault)"]
 fn logs_in_and_renews_with_jwt_svid() {
     let address = SocketAddr::from(([127, 0, 0, 1], nova_testkit::free_port()));
     let ca = DevCa::generate().unwrap();

@@ -31,7 +31,7 @@ fn rotates_and_prunes_in_sandbox() {
 }
 
 #[test]
-#[ignore = "interop: needs Python with jsonschema"]
+#[ignore = "needs interop tools (Python with jsonschema)"]
 fn records_match_schema() {
     let node = TestNode::allowing_getpid(NodeOptions { audit: "bytes_per_hour = 65536", ..NodeOptions::default() });
     assert!(node.connect_guest_with(POD_A, [8; 16], HelloKind::Syscalls).is_closed());

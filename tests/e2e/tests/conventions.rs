@@ -51,7 +51,7 @@ fn tests_do_not_run_cargo() {
 
 #[test]
 fn tests_do_not_skip_at_run_time() {
-    forbid(&["SKIPPED", r#"("CI")"#, "ignorable_test"], &[], r#"use #[ignore = "GROUP: needs ..."]"#);
+    forbid(&["SKIPPED", r#"("CI")"#, "ignorable_test"], &[], r#"use #[ignore = "needs ..."]"#);
 }
 
 fn has_test(source: &str, name: &str) -> bool {

@@ -17,7 +17,7 @@ const MAX_COLUMNS: usize = 80;
 
 /// Also covers `--keep`, to save another three boots.
 #[test]
-#[ignore = "microvm: needs root and QEMU"]
+#[ignore = "needs root and QEMU"]
 fn prints_readme_output() {
     let mut command = ordinary_user::lab("demo").unwrap();
     command.arg("--keep").stdout(Stdio::piped()).stderr(Stdio::piped());

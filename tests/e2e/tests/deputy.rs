@@ -44,7 +44,7 @@ const VICTIMS: [&str; 5] =
 const BROKER_INDEX: usize = 4;
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn symlink_swap_never_redirects_connections() -> anyhow::Result<()> {
     if let Some(dir) = std::env::var_os(WORK_DIR_ENV) {
         return run_attacks(Path::new(&dir));

@@ -20,7 +20,7 @@ const SCENARIO_COUNT: usize = 18;
 const CONTAINMENT_COUNT: usize = 9;
 
 #[test]
-#[ignore = "e2e: needs user namespaces and curl"]
+#[ignore = "needs user namespaces and lab tools"]
 fn process_guests() -> anyhow::Result<()> {
     run_scenarios(GuestKind::Process, &[], SCENARIO_COUNT)
 }
@@ -39,7 +39,7 @@ fn microvm_guests() -> anyhow::Result<()> {
 
 /// Runs an allowed call and the attempts to bypass the supervisor.
 #[test]
-#[ignore = "microvm: needs root and QEMU"]
+#[ignore = "needs root and QEMU"]
 fn microvm_guest_has_no_bypass() -> anyhow::Result<()> {
     run_scenarios(GuestKind::Microvm, &["--scenarios=1,8"], 2)
 }

@@ -50,7 +50,7 @@ const DROP_PRIVILEGES: &str =
     "ip link set lo up && exec setpriv --bounding-set=-all --inh-caps=-all --no-new-privs -- \"$@\"";
 
 #[test]
-#[ignore = "e2e: needs user namespaces, curl and openssl"]
+#[ignore = "needs user namespaces and lab tools"]
 fn standalone_example_runs_unprivileged() {
     let temp_dir = tempfile::Builder::new().prefix("nova-ex").tempdir().unwrap();
     let output = Command::new("timeout")
@@ -74,7 +74,7 @@ fn standalone_example_runs_unprivileged() {
 }
 
 #[test]
-#[ignore = "e2e: needs user namespaces, curl and openssl"]
+#[ignore = "needs user namespaces and lab tools"]
 fn node_example_runs() {
     let example = code_blocks(&read("examples/node/README.md"), "sh").concat();
     // On a loaded machine a relay may not be listening yet, so curl retries.
@@ -84,19 +84,19 @@ fn node_example_runs() {
 }
 
 #[test]
-#[ignore = "e2e: needs user namespaces, curl, openssl and Python"]
+#[ignore = "needs user namespaces and lab tools"]
 fn node_tutorial_runs() {
     run_guide(&code_blocks(&read("docs/node/tutorial.md"), "sh").concat());
 }
 
 #[test]
-#[ignore = "e2e: needs user namespaces, curl, openssl and Python"]
+#[ignore = "needs user namespaces and lab tools"]
 fn ghostunnel_guide_runs() {
     run_guide(&code_blocks(&read("docs/node/ghostunnel.md"), "sh").concat());
 }
 
 #[test]
-#[ignore = "e2e: needs user namespaces"]
+#[ignore = "needs user namespaces and lab tools"]
 fn own_agent_guide_runs() {
     let stdout = run_guide(&code_blocks(&read("docs/node/protocol.md"), "sh").concat());
     assert!(stdout.contains("passed") && !stdout.contains("not exercised"), "{stdout}");

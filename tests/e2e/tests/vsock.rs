@@ -50,7 +50,7 @@ const CHECKS: &[&str] = &[
 ];
 
 #[test]
-#[ignore = "microvm: needs root and QEMU"]
+#[ignore = "needs root and QEMU"]
 fn guest_link_in_vm() -> anyhow::Result<()> {
     let stage = Artifacts::from_env()?;
     let dir = tempfile::tempdir()?;

@@ -1,4 +1,4 @@
-//! Builds the test binaries and lists their tests with their groups.
+//! Builds the test binaries and lists their tests with their groups and prerequisites.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,7 +6,8 @@ use std::process::Command;
 use anyhow::Context;
 use serde_json::Value;
 
-use super::group::Group;
+use super::group::{Group, SUITES};
+use super::prerequisites::{self, Prerequisite, Tier};
 use crate::{paths, report};
 
 /// The supervisor's test binary that tests the library in process.
@@ -17,10 +18,45 @@ pub(super) struct Test {
     pub(super) binary: PathBuf,
     /// Directory of its package, which is its working directory.
     pub(super) package: PathBuf,
+    pub(super) package_name: String,
     pub(super) name: String,
     pub(super) group: &'static Group,
+    pub(super) needs: Vec<&'static Prerequisite>,
     /// Whether it calls a library, as opposed to starting programs.
     pub(super) is_in_process: bool,
+}
+
+impl Test {
+    /// Returns the lowest tier that runs it.
+    pub(super) fn tier(&self) -> Tier {
+        self.needs.iter().map(|need| need.tier).fold(Tier::Default, Tier::max)
+    }
+
+    /// Applies its `#[ignore]` reason: `SUITE: REMARK`, or a list of prerequisites.
+    pub(super) fn with_reason(mut self, reason: &str) -> anyhow::Result<Self> {
+        let label = reason.split_once(':').map(|(label, _remark)| label);
+
+        if let Some(suite) = SUITES.iter().find(|suite| Some(suite.name) == label) {
+            self.group = suite;
+            self.needs = vec![&suite.needs];
+        } else {
+            self.needs = prerequisites::parse(reason).with_context(|| format!("test {}", self.name))?;
+        }
+        Ok(self)
+    }
+
+    #[cfg(test)]
+    pub(super) fn named(name: &str) -> Self {
+        Self {
+            binary: PathBuf::new(),
+            package: PathBuf::new(),
+            package_name: String::new(),
+            name: name.to_owned(),
+            group: Group::subject_of(Path::new(""), name),
+            needs: Vec::new(),
+            is_in_process: true,
+        }
+    }
 }
 
 /// Compiles the workspace and returns every test, ordered by binary.
@@ -46,10 +82,13 @@ pub(super) fn build(cargo_args: &[&str]) -> anyhow::Result<Vec<Test>> {
 fn list_tests(binary: &Path, artifact: &Value) -> anyhow::Result<Vec<Test>> {
     let manifest = artifact["manifest_path"].as_str().context("artifact without a manifest")?;
     let package = Path::new(manifest).parent().context("manifest without a directory")?;
+    let relative_dir = package.strip_prefix(paths::root()).context("package outside the workspace")?;
+
+    let manifest: toml::Table = std::fs::read_to_string(manifest)?.parse()?;
+    let package_name = manifest["package"]["name"].as_str().context("package without a name")?;
 
     let is_unit = artifact["target"]["kind"][0] != "test";
     let is_in_process = is_unit || artifact["target"]["name"] == IN_PROCESS_TARGET;
-    let default_group = Group::named(if is_unit { "unit" } else { "integration" })?;
 
     let all = list_names(binary, &[])?;
     let ignored = list_names(binary, &["--ignored"])?;
@@ -60,12 +99,20 @@ fn list_tests(binary: &Path, artifact: &Value) -> anyhow::Result<Vec<Test>> {
 
     let mut tests = Vec::new();
     for name in all {
-        let group = if ignored.contains(&name) {
-            ignored_group(&name, &reasons).with_context(|| format!("test {name}"))?
-        } else {
-            default_group
+        let mut test = Test {
+            binary: binary.to_owned(),
+            package: package.to_owned(),
+            package_name: package_name.to_owned(),
+            name: name.clone(),
+            group: Group::subject_of(relative_dir, &name),
+            needs: Vec::new(),
+            is_in_process,
         };
-        tests.push(Test { binary: binary.to_owned(), package: package.to_owned(), name, group, is_in_process });
+
+        if ignored.contains(&name) {
+            test = test.with_reason(ignore_reason(&name, &reasons).unwrap_or_default())?;
+        }
+        tests.push(test);
     }
 
     Ok(tests)
@@ -76,31 +123,55 @@ fn list_names(binary: &Path, args: &[&str]) -> anyhow::Result<Vec<String>> {
     Ok(text.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
 }
 
-/// Finds the group in libtest's `output`. libtest-mimic has no ignore reasons, so its tests are named `[REASON] NAME`.
-fn ignored_group(name: &str, output: &str) -> anyhow::Result<&'static Group> {
+/// Finds the reason in libtest's `output`. libtest-mimic has no ignore reasons, so its tests are named `[REASON] NAME`.
+fn ignore_reason<'a>(name: &'a str, output: &'a str) -> Option<&'a str> {
+    if let Some(rest) = name.strip_prefix('[') {
+        return rest.split(']').next();
+    }
+
     let prefix = format!("test {name} ");
-    let reason = || Some(output.lines().find_map(|line| line.strip_prefix(&prefix))?.split_once("... ignored, ")?.1);
-    let reason = name.strip_prefix('[').or_else(reason).and_then(|reason| reason.split_once(':'));
-    Group::named(reason.context(r#"ignored without a group; write #[ignore = "GROUP: needs ..."]"#)?.0)
+    let result = output.lines().find_map(|line| line.strip_prefix(&prefix))?;
+    let (_, reason) = result.split_once("... ignored, ")?;
+    Some(reason)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const OUTPUT: &str = "test a::bc ... ignored, root: needs root\ntest a::b ... ignored, interop: needs curl\n\
-                          test bare ... ignored\ntest typo ... ignored, rot: needs root\n";
+    const OUTPUT: &str = "test a::bc ... ignored, kvm: needs ssh\n\
+                          test a::b ... ignored, needs lab tools, root and QEMU (ports 80 and 443)\n\
+                          test bare ... ignored\n\
+                          test suite ... ignored, lung: needs root\n\
+                          test subject ... ignored, local: needs root\n\
+                          test typo ... ignored, needs rot\n";
+
+    fn ignored(name: &str) -> anyhow::Result<Test> {
+        Test::named(name).with_reason(ignore_reason(name, OUTPUT).unwrap_or_default())
+    }
 
     #[test]
     fn reads_group_from_ignore_reason() -> anyhow::Result<()> {
-        assert_eq!(ignored_group("a::b", OUTPUT)?.name, "interop");
-        assert_eq!(ignored_group("[long: takes minutes] nginx", "")?.name, "long");
+        assert_eq!(ignored("a::bc")?.group.name, "kvm");
+        assert_eq!(ignored("[long: takes minutes] nginx")?.group.name, "long");
         Ok(())
     }
 
     #[test]
-    fn rejects_ignored_test_without_group() {
-        assert!(ignored_group("bare", OUTPUT).is_err());
-        assert!(ignored_group("typo", OUTPUT).is_err());
+    fn prerequisites_set_only_tier() -> anyhow::Result<()> {
+        let test = ignored("a::b")?;
+        assert_eq!(test.group.name, "core");
+        assert_eq!(test.needs.len(), 3);
+        assert!(test.tier() == Tier::Ci);
+
+        assert!(ignored("[needs lab tools] curl")?.tier() == Tier::Default);
+        Ok(())
+    }
+
+    #[test]
+    fn rejects_unknown_ignore_reason() {
+        for name in ["bare", "suite", "subject", "typo"] {
+            assert!(ignored(name).is_err(), "{name}");
+        }
     }
 }

@@ -1,12 +1,14 @@
-//! `cargo xtask test`: builds once, decides which groups can run, installs their tools and runs them.
+//! `cargo xtask test`: builds once, decides which tests can run, installs their tools and runs them.
 //!
 //! See `docs/contributing/testing.md`.
 
 mod group;
 mod list;
+mod prerequisites;
 mod previous;
 mod rerun;
 mod runner;
+mod selection;
 mod summary;
 
 use std::path::PathBuf;
@@ -15,10 +17,12 @@ use std::time::SystemTime;
 
 use anyhow::{anyhow, ensure};
 
-pub(crate) use self::group::HostRequirement;
-use self::group::{GROUPS, Group, Tier};
+use self::group::Group;
 use self::list::Test;
+pub(crate) use self::prerequisites::HostRequirement;
+use self::prerequisites::Tier;
 use self::runner::{Pass, Runner};
+use self::selection::{Selection, tier_status};
 use self::summary::Summary;
 use crate::dist::images;
 use crate::stage::Stage;
@@ -40,7 +44,7 @@ pub(crate) struct Args {
     /// Everything, including mutations and fuzzing
     #[arg(long)]
     all: bool,
-    /// Run only these groups (see docs/contributing/testing.md)
+    /// Run only core, agent, kubernetes, local or a slow suite (see docs/contributing/testing.md)
     #[arg(long, value_delimiter = ',', value_parser = Group::named)]
     group: Vec<&'static Group>,
     /// Run the test binaries directly, without timeouts
@@ -63,7 +67,7 @@ impl Args {
             Tier::Default
         };
 
-        self.group.iter().map(|group| group.tier).fold(requested, Tier::max)
+        self.group.iter().map(|group| group.needs.tier).fold(requested, Tier::max)
     }
 
     fn is_unfiltered(&self) -> bool {
@@ -112,25 +116,28 @@ pub(crate) fn run_matching(filter: Vec<String>) -> anyhow::Result<Vec<(String, O
     }
 
     let args = Args { ci: false, all: true, group: Vec::new(), no_nextest: false, json: false, filter };
-    let selected = summary.phase("tools", |summary| select(&args, &all, summary));
+    let selection = summary.phase("tools", |summary| select(&args, &all, summary));
+    let selected = &selection.tests;
     if !selected.is_empty() {
-        let env = other_builds(&selected, cargo_args)?.env()?;
+        let env = other_builds(selected, cargo_args)?.env()?;
         let nextest = Some(NEXTEST.program()?);
         let runner = Runner { all: &all, cargo_args, env, nextest, show_output: false };
-        run_passes(&runner, &selected, &mut summary)?;
+        run_passes(&runner, selected, &mut summary)?;
     }
 
     let matching = all.iter().filter(|test| args.matches(test));
-    Ok(matching.map(|test| (test.name.clone(), outcome(test, &selected, &summary))).collect())
+    Ok(matching.map(|test| (test.name.clone(), outcome(test, &selection, &summary))).collect())
 }
 
 /// A selected test has failed unless it, and each of its namesakes in other binaries, was reported as passed.
-fn outcome(test: &Test, selected: &[&Test], summary: &Summary) -> Outcome {
-    match selected.iter().filter(|other| other.name == test.name).count() {
-        0 => Outcome::Skipped(format!("group {} {}", test.group.name, summary.group_status(test.group.name))),
-        count if summary.successes.iter().filter(|name| **name == test.name).count() == count => Outcome::Passed,
-        _ => Outcome::Failed,
+fn outcome(test: &Test, selection: &Selection<'_>, summary: &Summary) -> Outcome {
+    if let Some(reason) = selection.skip_reason(test) {
+        return Outcome::Skipped(reason.to_owned());
     }
+
+    let selected = selection.tests.iter().filter(|other| other.name == test.name).count();
+    let passed = summary.successes.iter().filter(|name| **name == test.name).count();
+    if passed > 0 && passed == selected { Outcome::Passed } else { Outcome::Failed }
 }
 
 fn check_claims(all: &[Test]) -> anyhow::Result<()> {
@@ -159,7 +166,7 @@ fn run_phases(args: &Args, summary: &mut Summary) -> anyhow::Result<()> {
         }
     }
 
-    let selected = summary.phase("tools", |summary| select(args, &all, summary));
+    let selected = summary.phase("tools", |summary| select(args, &all, summary)).tests;
     ensure!(!selected.is_empty(), "no test to run; check the filter, or add --ci or --all");
     let nextest = if args.no_nextest { None } else { find_nextest() };
 
@@ -251,13 +258,13 @@ fn run_other_checks(runner: &Runner<'_>, tier: Tier, summary: &mut Summary) -> a
     let targets = fuzz::targets()?;
 
     if tier < Tier::Ci {
-        summary.group("opa-wasm", None, status(Tier::Ci, tier));
+        summary.group("opa-wasm", None, tier_status(Tier::Ci, tier));
     }
     // Clippy runs as part of the build.
-    summary.group("lints", lint::CHECKS.len() + 1, status(Tier::Ci, tier));
-    summary.group("extra lints", lint::EXTRA_CHECKS.len(), status(Tier::All, tier));
-    summary.group("doctests", None, status(Tier::All, tier));
-    summary.group("fuzz", targets.len(), status(Tier::All, tier));
+    summary.group("lints", lint::CHECKS.len() + 1, tier_status(Tier::Ci, tier));
+    summary.group("extra lints", lint::EXTRA_CHECKS.len(), tier_status(Tier::All, tier));
+    summary.group("doctests", None, tier_status(Tier::All, tier));
+    summary.group("fuzz", targets.len(), tier_status(Tier::All, tier));
 
     if tier == Tier::All {
         summary.phase("doctests", |summary| runner.run_doctests(summary))?;
@@ -266,47 +273,9 @@ fn run_other_checks(runner: &Runner<'_>, tier: Tier, summary: &mut Summary) -> a
     Ok(())
 }
 
-/// Installs the tools of the requested groups and returns the tests that this machine can run.
-fn select<'a>(args: &Args, all: &'a [Test], summary: &mut Summary) -> Vec<&'a Test> {
-    let tier = args.tier();
-    let count = |group| all.iter().filter(|test| test.group == group && args.matches(test)).count();
-    let groups = || GROUPS.iter().filter(|group| count(*group) > 0);
-
-    let check_host = |group: &Group| group.host.iter().try_for_each(HostRequirement::check);
-    let possible = groups().filter(|group| group.tier <= tier && check_host(group).is_ok());
-    let needs: Vec<ToolSet> = possible.flat_map(|group| group.tools).copied().collect();
-    match setup::install(&needs) {
-        Err(error) if tier >= Tier::Ci => summary.fail("tool installation", &error),
-        Err(error) => eprintln!("{error:#}"),
-        Ok(()) => {}
-    }
-
-    let mut runnable = Vec::new();
-    for group in groups() {
-        if group.tier > tier {
-            summary.group(group.name, count(group), status(group.tier, tier));
-        } else if let Err(reason) = check_host(group).and_then(|()| setup::check(group.tools)) {
-            summary.group(group.name, count(group), format!("skipped: {reason}"));
-            summary.skipped += count(group);
-            // A missing prerequisite must fail CI, except for host properties that CI cannot control.
-            if tier == Tier::All || (tier == Tier::Ci && !["kernel", "host-net"].contains(&group.name)) {
-                summary.fail(&format!("prerequisites of group {}", group.name), &reason);
-            }
-        } else {
-            summary.group(group.name, count(group), status(group.tier, tier));
-            runnable.push(group);
-        }
-    }
-
-    all.iter().filter(|test| runnable.contains(&test.group) && args.matches(test)).collect()
-}
-
-fn status(required: Tier, requested: Tier) -> &'static str {
-    match required {
-        _ if required <= requested => "selected",
-        Tier::All => "left out: use --all",
-        _ => "left out: use --ci",
-    }
+fn select<'a>(args: &Args, all: &'a [Test], summary: &mut Summary) -> Selection<'a> {
+    let requested: Vec<&Test> = all.iter().filter(|test| args.matches(test)).collect();
+    Selection::new(&requested, args.tier(), summary)
 }
 
 fn other_builds(selected: &[&Test], cargo_args: &[&str]) -> anyhow::Result<Stage> {
@@ -357,27 +326,31 @@ fn run_fuzzers(targets: &[String], summary: &mut Summary) -> anyhow::Result<()> 
 
 #[cfg(test)]
 mod tests {
+    use super::prerequisites::{PREREQUISITES, Prerequisite};
     use super::*;
     use crate::tools::TOOLS;
 
-    fn is_needed(needs: &[ToolSet], tier: Tier) -> bool {
-        GROUPS.iter().any(|group| group.tier <= tier && needs.iter().any(|need| group.tools.contains(need)))
+    fn prerequisites(tier: Tier) -> impl Iterator<Item = &'static Prerequisite> {
+        let named = PREREQUISITES.iter().map(|(_, prerequisite)| prerequisite);
+        named.chain(Group::all().map(|group| &group.needs)).filter(move |prerequisite| prerequisite.tier <= tier)
+    }
+
+    fn is_needed(sets: &[ToolSet], tier: Tier) -> bool {
+        prerequisites(tier).any(|prerequisite| sets.iter().any(|set| prerequisite.tools.contains(set)))
     }
 
     #[test]
-    fn only_reported_tests_pass() -> anyhow::Result<()> {
-        let group = Group::named("root")?;
-        let test =
-            |name: &str| Test { binary: "".into(), package: "".into(), name: name.into(), group, is_in_process: true };
-        let [passed, lost, twin, skipped] = ["passed", "lost", "twin", "skipped"].map(test);
+    fn only_reported_tests_pass() {
+        let [passed, lost, twin, mut skipped] = ["passed", "lost", "twin", "skipped"].map(Test::named);
+        skipped.needs.push(&Prerequisite { tier: Tier::Ci, host: &[HostRequirement::Linux(99, 0)], tools: &[] });
+
         let mut summary = Summary::default();
+        let selection = Selection::new(&[&passed, &lost, &twin, &twin, &skipped], Tier::Ci, &mut summary);
         summary.successes.extend(["passed".to_owned(), "twin".to_owned()]);
-        summary.group("root", 1, "skipped: needs root");
-        let outcomes =
-            [&passed, &lost, &twin, &skipped].map(|test| outcome(test, &[&passed, &lost, &twin, &twin], &summary));
-        let reason = "group root skipped: needs root".to_owned();
+
+        let outcomes = [&passed, &lost, &twin, &skipped].map(|test| outcome(test, &selection, &summary));
+        let reason = "needs Linux 99.0".to_owned();
         assert_eq!(outcomes, [Outcome::Passed, Outcome::Failed, Outcome::Failed, Outcome::Skipped(reason)]);
-        Ok(())
     }
 
     #[test]
@@ -398,14 +371,14 @@ mod tests {
                 ]
                 .contains(need)
             });
-            assert!(is_needed(needs, Tier::Ci) || is_outside_ci, "no group needs {}", tool.name());
+            assert!(is_needed(needs, Tier::Ci) || is_outside_ci, "no test needs {}", tool.name());
         }
     }
 
     #[test]
     fn every_slow_group_has_nightly_job() -> anyhow::Result<()> {
         let workflow = std::fs::read_to_string(paths::root().join(".github/workflows/nightly.yml"))?;
-        for group in GROUPS.iter().filter(|group| group.tier == Tier::All) {
+        for group in Group::all().filter(|group| group.needs.tier == Tier::All) {
             assert!(workflow.contains(&format!(" - {}\n", group.name)), "add {} to nightly.yml", group.name);
         }
         Ok(())
@@ -413,7 +386,7 @@ mod tests {
 
     #[test]
     fn default_tier_needs_no_root_go_or_conda() {
-        assert!(GROUPS.iter().all(|group| group.tier > Tier::Default || !group.host.contains(&HostRequirement::Root)));
+        assert!(prerequisites(Tier::Default).all(|prerequisite| !prerequisite.host.contains(&HostRequirement::Root)));
         for (needs, tool) in TOOLS {
             assert!(!is_needed(needs, Tier::Default) || tool.package().is_some(), "{}", tool.name());
         }

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    #[ignore = "interop: needs git"]
+    #[ignore = "needs interop tools (git)"]
     fn finds_latest_release_before_head() -> anyhow::Result<()> {
         let dir = tempfile::tempdir()?;
         let run =

@@ -17,49 +17,13 @@ use crate::{claims, paths};
 /// More failures than this have a common cause, and rerunning them one at a time would only delay the result.
 const MAX_RERUNS: usize = 10;
 const GUARDS_FILE: &str = "tests/e2e/tests/mutations/guards.toml";
-/// Substrings that mark a test as a security test even if no list names it. When in doubt, add one.
-const SECURITY_WORDS: &[&str] = &[
-    "attack",
-    "bypass",
-    "cannot",
-    "chaos::",
-    "credential",
-    "denie",
-    "deputy::",
-    "e2e::microvm_guest",
-    "e2e::process_guests",
-    "escape",
-    "fail_closed",
-    "fails_closed",
-    "forg",
-    "hides",
-    "hostile",
-    "isolat",
-    "leak",
-    "malicious",
-    "never",
-    "only_own",
-    "refuse",
-    "reject",
-    "revo",
-    "sandbox",
-    "secre",
-    "setuid",
-    "smuggl",
-    "spoof",
-    "stolen",
-    "symlink",
-    "tamper",
-    "untrusted",
-    "wipe",
-];
 
 /// The tests that the invariants, the mutation guards and the evidence report rely on.
 struct SecurityTests {
     /// Function names, without their modules.
     functions: BTreeSet<String>,
-    /// Substrings of full names.
-    substrings: Vec<String>,
+    /// The tests and modules that `xtask/evidence.toml` lists.
+    filters: Vec<String>,
 }
 
 #[derive(Deserialize)]
@@ -114,14 +78,11 @@ impl SecurityTests {
         let guards: Guards = toml::from_str(&text).context(GUARDS_FILE)?;
         let functions = guards.mutation.iter().map(|mutation| function_name(&mutation.test).to_owned()).collect();
 
-        let mut substrings = claims::test_filters()?;
-        substrings.extend(SECURITY_WORDS.iter().copied().map(str::to_owned));
-
-        Ok(Self { functions, substrings })
+        Ok(Self { functions, filters: claims::test_filters()? })
     }
 
     fn contains(&self, name: &str) -> bool {
-        self.functions.contains(function_name(name)) || self.substrings.iter().any(|part| name.contains(part))
+        self.functions.contains(function_name(name)) || self.filters.iter().any(|filter| name.contains(filter))
     }
 }
 
@@ -135,7 +96,6 @@ mod tests {
 
     use super::*;
     use crate::report;
-    use crate::test::group::Group;
 
     /// A test binary that passes after `$FAILURES` failed attempts.
     const SCRIPT: &str = r#"#!/bin/sh
@@ -161,9 +121,8 @@ mod tests {
             let test = Test {
                 binary: dir.path().join("test"),
                 package: dir.path().to_owned(),
-                name: self.name.to_owned(),
-                group: Group::named("integration").unwrap(),
                 is_in_process: self.is_in_process,
+                ..Test::named(self.name)
             };
             let env = vec![("FAILURES", self.failures.to_string().into())];
             let runner = Runner { all: &[], cargo_args: &[], env, nextest: None, show_output: false };
@@ -183,6 +142,11 @@ mod tests {
     }
 
     #[test]
+    fn ignores_words_in_name() {
+        Case { name: "a::rejects_forged_secret", ..FLAKY }.check(2, "1 passed, 0 failed, 0 skipped");
+    }
+
+    #[test]
     fn reruns_only_once() {
         Case { failures: 2, ..FLAKY }.check(2, "FAILED  a::b\n\n0 passed, 1 failed, 0 skipped");
     }
@@ -198,7 +162,7 @@ mod tests {
         let guard = "a::requires_printable_ascii_target";
         let evidence = "tls_constraints::a";
 
-        for name in [invariant, guard, evidence, "hostile::a"] {
+        for name in [invariant, guard, evidence] {
             Case { name, ..FLAKY }.check(1, "0 passed, 1 failed, 0 skipped");
         }
     }

@@ -12,16 +12,17 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
 
-use super::group::Tier;
+use super::group::SUITES;
 use super::list::Test;
 use super::summary::Summary;
 use crate::paths;
 use crate::report::{self, Progress};
+use crate::tools::ToolSet;
 
 /// Most tests spend their time waiting. `.config/nextest.toml` gives CPU-bound ones several slots.
 const SLOTS_PER_CORE: usize = 4;
-/// Groups above the default tier that may run in parallel without nextest's resource limits.
-const LIGHT_GROUPS: [&str; 2] = ["interop", "root"];
+/// The tools of tests that start a VM, a whole node or a cluster.
+const HEAVY_TOOLS: [ToolSet; 2] = [ToolSet::Microvm, ToolSet::Kubernetes];
 
 /// Settings common to all passes.
 pub(super) struct Runner<'a> {
@@ -69,8 +70,7 @@ impl Runner<'_> {
             return self.run_binaries(tests, 1, summary);
         }
 
-        let (light, heavy): (Vec<&Test>, Vec<&Test>) =
-            tests.iter().partition(|test| test.group.tier == Tier::Default || LIGHT_GROUPS.contains(&test.group.name));
+        let (heavy, light): (Vec<&Test>, Vec<&Test>) = tests.iter().partition(|test| is_heavy(test));
         self.run_directly(&light, slots()?, summary);
         self.run_directly(&heavy, 1, summary);
         Ok(())
@@ -93,7 +93,8 @@ impl Runner<'_> {
     }
 
     fn run_nextest(&self, program: &Path, pass: Pass, tests: &[&Test], summary: &mut Summary) -> anyhow::Result<()> {
-        let names = self.unambiguous_names(tests)?;
+        let packages: BTreeSet<&str> = tests.iter().map(|test| test.package_name.as_str()).collect();
+        let names = self.unambiguous_names(tests, &packages)?;
 
         // nextest's store is relative to the workspace, wherever the target directory is.
         let junit = paths::root().join("target/nextest").join(pass.profile()).join("junit.xml");
@@ -106,6 +107,7 @@ impl Runner<'_> {
         nextest.args(["nextest", "run", "--profile", pass.profile(), "--retries=0", "--run-ignored=all"]);
         nextest.args(["--cargo-quiet", "--color=never", "--status-level=pass"]);
         nextest.arg(format!("--test-threads={}", slots()?));
+        nextest.args(packages.iter().map(|name| format!("--filterset=package(={name})")));
         nextest.args(self.cargo_args).args(["--", "--exact"]).args(names);
         nextest.current_dir(paths::root()).envs(self.env.clone());
 
@@ -127,12 +129,18 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Returns the names of `tests`. Fails if one of them would also select another test.
-    fn unambiguous_names<'t>(&self, tests: &[&'t Test]) -> anyhow::Result<BTreeSet<&'t str>> {
+    /// Returns the names of `tests`. Fails if one of them would also select another test of `packages`.
+    fn unambiguous_names<'t>(
+        &self,
+        tests: &[&'t Test],
+        packages: &BTreeSet<&str>,
+    ) -> anyhow::Result<BTreeSet<&'t str>> {
         let names: BTreeSet<&str> = tests.iter().map(|test| test.name.as_str()).collect();
-        for test in self.all.iter().filter(|test| names.contains(test.name.as_str())) {
+        let candidates = self.all.iter().filter(|test| packages.contains(test.package_name.as_str()));
+
+        for test in candidates.filter(|test| names.contains(test.name.as_str())) {
             if !tests.iter().any(|selected| std::ptr::eq(*selected, test)) {
-                bail!("tests in different groups are both named {}; rename one", test.name);
+                bail!("tests with different prerequisites are both named {}; rename one", test.name);
             }
         }
         Ok(names)
@@ -240,6 +248,12 @@ pub(super) fn slots() -> anyhow::Result<usize> {
 
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     Ok(SLOTS_PER_CORE * cores)
+}
+
+/// Returns whether `test` must run alone when nextest's resource limits are not available.
+fn is_heavy(test: &Test) -> bool {
+    let mut tools = test.needs.iter().flat_map(|need| need.tools);
+    SUITES.contains(test.group) || tools.any(|set| HEAVY_TOOLS.contains(set))
 }
 
 fn lock_reports() -> anyhow::Result<File> {

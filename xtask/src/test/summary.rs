@@ -59,10 +59,6 @@ impl Summary {
         self.groups.push(GroupStatus { name, tests: tests.into(), status: status.into() });
     }
 
-    pub(super) fn group_status(&self, name: &str) -> &str {
-        self.groups.iter().find(|group| group.name == name).map_or("", |group| &group.status)
-    }
-
     /// Adds a runner's result. A selected test that was not reported as passed has failed, and so has a runner that
     /// exits with an error or runs more than was selected.
     pub(super) fn record(&mut self, selected: usize, passed: usize, success: bool) {

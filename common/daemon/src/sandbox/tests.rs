@@ -93,7 +93,7 @@ fn denies_exec_ptrace_and_signals() {
 }
 
 #[test]
-#[ignore = "kernel: needs Landlock"]
+#[ignore = "needs user namespaces and Linux 6.16 (Landlock)"]
 fn denies_unrelated_files() {
     let dir = tempfile::tempdir().unwrap();
     let [keys, log, other] = ["etc/keys", "log/audit", "other/secret"].map(|name| dir.path().join(name));
@@ -153,7 +153,7 @@ fn follows_replaced_files() {
 }
 
 #[test]
-#[ignore = "kernel: needs Landlock"]
+#[ignore = "needs user namespaces and Linux 6.16 (Landlock)"]
 fn warns_when_path_leaves_sandbox() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("etc/keys");

@@ -67,7 +67,7 @@ async fn reports_disabled_socket_delivery() {
 }
 
 #[test]
-#[ignore = "interop: needs Python and user namespaces"]
+#[ignore = "needs user namespaces and interop tools (Python)"]
 fn reaches_group_only_socket_in_guest() {
     Command::new("python3").arg("--version").output().expect("python3 is not on PATH: run `cargo xtask test --ci`");
     let spec = format!(

@@ -54,7 +54,7 @@ fn pod(guest: &str, extra: &str) -> String {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn exited_pod_runs_only_once() {
     let mut node = ScriptedNode::start(0, &pod("", ""));
     node.agent.until_in_phase("a", Phase::Pending);
@@ -78,7 +78,7 @@ fn exited_pod_runs_only_once() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn restarts_on_failure_up_to_limit() {
     let node = ScriptedNode::start(3, &pod("restart: 'on-failure:2'", ""));
     node.let_app_exit();

@@ -16,7 +16,7 @@ use crate::common::{Agent, ROOTLESS, install_guest_script, pids_with, placement,
 use crate::test_node::TestNode;
 
 #[tokio::test]
-#[ignore = "interop: needs busybox and user namespaces"]
+#[ignore = "needs user namespaces and interop tools (busybox)"]
 async fn external_route_spans_svid_to_removal() {
     let dir = tempfile::tempdir().unwrap();
     let wrapper = [&ROOTLESS[..], &["sh", "-c", "busybox ip link set lo up && exec \"$@\"", "sh"]].concat();
@@ -45,7 +45,7 @@ async fn external_route_spans_svid_to_removal() {
 }
 
 #[test]
-#[ignore = "interop: needs busybox and user namespaces"]
+#[ignore = "needs user namespaces and interop tools (busybox)"]
 fn external_routes_do_not_deadlock() {
     let mut node = TestNode::start_in_netns(&[("a", 21, "")]);
     let status = node.wait_until_running();
@@ -54,7 +54,7 @@ fn external_routes_do_not_deadlock() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn stops_app_gracefully() {
     let script = "trap 'echo finished; exit' TERM; echo begun; while :; do sleep 0.1; done";
     let app = format!("    guest: {{command: [/bin/sh, -c, \"{script}\"]}}\n");
@@ -68,7 +68,7 @@ fn stops_app_gracefully() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn muxer_ignores_symlinks_in_pod_dir() {
     let dir = tempfile::tempdir().unwrap();
     let pod = dir.path().join("pod");
@@ -114,7 +114,7 @@ fn marked_processes(dir: &Path) -> Vec<i32> {
 const FORKING_INIT: &str = "#!/bin/sh\nsleep 1000 &\n(trap '' TERM; sleep 1000) &\nsleep 1000\n";
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn sigkill_leaves_no_processes() {
     let agent = start_agent(FORKING_INIT);
     agent.until_in_phase("a", PodPhase::Pending);
@@ -126,7 +126,7 @@ fn sigkill_leaves_no_processes() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn sigterm_stops_guests_before_exit() {
     let mut agent = start_agent(FORKING_INIT);
     agent.until_in_phase("a", PodPhase::Pending);
@@ -138,7 +138,7 @@ fn sigterm_stops_guests_before_exit() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn reports_exited_guest_without_restart() {
     let agent = start_agent("#!/bin/sh\nexit 3\n");
     let status = agent.until_in_phase("a", PodPhase::Failed);
@@ -148,7 +148,7 @@ fn reports_exited_guest_without_restart() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn isolates_guest_network_and_filesystem() {
     let script = "#!/bin/sh\ncat /proc/net/dev; ls /run; ls -A @ROOT@ @RUN@; echo written > /etc/hosts && cat /etc/hosts\n\
                   grep -c boot_token /run/nova/guest.json; touch /run/nova/bin/x || echo read-only; echo done; sleep 1000\n";
@@ -167,7 +167,7 @@ fn isolates_guest_network_and_filesystem() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn hardens_app_socket_dir() {
     let agent = start_agent(
         "#!/bin/sh\ngrep ' /run/nova/sockets ' /proc/self/mountinfo\nstat -c 'mode %a' /run/nova/sockets\n\

@@ -89,7 +89,7 @@ fn view_output(source: &str, read_only: bool, script: &str) -> String {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn share_hides_private_directory() {
     assert_eq!(view_output("home", false, "cat notes data/nova/key alias/nova/key; touch data/nova/x || :"), "notes\n");
     assert_eq!(view_output("home/data/nova", false, "ls -A"), "");
@@ -97,14 +97,14 @@ fn share_hides_private_directory() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn share_pins_path_to_private_directory() {
     let script = "for path in data/nova data link notes; do mv $path $path.old && echo $path; done; :";
     assert_eq!(view_output("home", false, script), "notes\n");
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn share_limits_writes() {
     let script = "for path in notes alias/new; do touch $path && echo $path; done; :";
     assert_eq!(view_output("home", true, script), "");

@@ -18,7 +18,7 @@ const NEXT: (&str, u8, &str) = ("next", 23, "    isolation: dedicated\n");
 const DEDICATED_ARGS: [&str; 4] = ["--dedicated-config", "DIR/supervisor.toml", "--dedicated-dir", "DIR/instances"];
 
 #[test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 fn runs_separate_supervisor_for_dedicated_pod() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root");
     let first_uid = nova_testkit::free_uids();
@@ -62,7 +62,7 @@ fn runs_separate_supervisor_for_dedicated_pod() {
 }
 
 #[test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 fn kills_leftover_processes_before_uid_reuse() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root");
     let uid = nova_testkit::free_uids();
@@ -85,7 +85,7 @@ fn kills_leftover_processes_before_uid_reuse() {
 }
 
 #[test]
-#[ignore = "root: needs root, because /tmp has an untrusted owner in a user namespace"]
+#[ignore = "needs root (because /tmp has an untrusted owner in a user namespace)"]
 fn keeps_serving_until_adoption_succeeds() {
     let mut node = TestNode::start(&[DEDICATED], &[&DEDICATED_ARGS[..], &["--keep"]].concat());
     let dedicated = TestNode::supervisor_pid(&node.wait_until_running(), "own.t");
@@ -104,7 +104,7 @@ fn keeps_serving_until_adoption_succeeds() {
 }
 
 #[test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 fn secrets_follow_the_workload_not_the_uid() {
     let uid = nova_testkit::free_uids();
     let users = format!("{uid}-{uid}");

@@ -17,7 +17,7 @@ use serde_json::json;
 use crate::common::{Agent, placement};
 
 #[tokio::test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 async fn starts_containers_only_in_fresh_guest() {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().to_owned();

@@ -30,7 +30,7 @@ fn has_step(status: &NodeStatus, step: Step) -> bool {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn connections_survive_agent_sigkill() {
     let mut node = TestNode::start(&[("a", 21, "")], &["--keep"]);
     let before = node.wait_until_running();
@@ -49,7 +49,7 @@ fn connections_survive_agent_sigkill() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn restarts_crashed_supervisor() {
     let mut node = TestNode::start(&[("a", 21, "")], &["--keep"]);
     let before = node.wait_until_running();
@@ -68,7 +68,7 @@ fn restarts_crashed_supervisor() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn supervisor_dies_with_agent_without_keep() {
     let mut node = TestNode::start(&[("a", 21, "")], &[]);
     node.wait_until_running();
@@ -77,7 +77,7 @@ fn supervisor_dies_with_agent_without_keep() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn recreates_pod_with_corrupt_state_record() {
     let mut node = TestNode::start(&[("a", 21, "")], &["--keep"]);
     // In the first round the supervisor survives, so it remembers the previous generation.
@@ -106,7 +106,7 @@ fn recreates_pod_with_corrupt_state_record() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn toggling_keep_restarts_all_processes() {
     let mut node = TestNode::start(&[("a", 21, "")], &["--keep"]);
     for keep in [false, true] {
@@ -215,7 +215,7 @@ fn restarts_guest_when_host_port_changes() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn reconciles_dead_and_removed_guests() {
     let dir = tempfile::tempdir().unwrap();
     let bin = install_guest_script(dir.path(), "#!/bin/sh\nsleep 1000\n");

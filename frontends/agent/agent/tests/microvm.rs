@@ -12,14 +12,14 @@ use nova_testkit::{TIMEOUT, wait_for};
 use crate::common::{Agent, placement};
 
 #[test]
-#[ignore = "microvm: needs root and QEMU"]
+#[ignore = "needs root and QEMU"]
 fn hides_socket_until_booted() {
     let (agent, _) = start_booting(&[]);
     assert_first_connection_succeeds(&agent);
 }
 
 #[test]
-#[ignore = "microvm: needs root and QEMU"]
+#[ignore = "needs root and QEMU"]
 fn publishes_socket_after_agent_restart() {
     let (mut agent, qemu) = start_booting(&["--keep"]);
     // Pausing the guest keeps the first agent from finishing the job.

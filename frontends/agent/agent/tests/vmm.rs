@@ -82,7 +82,7 @@ fn lossy(bytes: &[u8]) -> String {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn enforces_seccomp_filter() {
     for role in [Role::Vmm, Role::VsockBackend, Role::Monitor, Role::VsockMonitor, Role::ImageExtractor] {
         // Without the filter, this needs no capability.
@@ -93,7 +93,7 @@ fn enforces_seccomp_filter() {
 }
 
 #[test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 fn passes_open_device_to_vmm() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root");
     let device = tempfile::NamedTempFile::new().expect("a file that only root can open");
@@ -104,7 +104,7 @@ fn passes_open_device_to_vmm() {
 }
 
 #[tokio::test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 async fn kills_leftover_processes_before_uid_reuse() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root");
 
@@ -121,19 +121,19 @@ async fn kills_leftover_processes_before_uid_reuse() {
 }
 
 #[test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 fn restricts_vmm_to_own_dirs() {
     check_file_access(&["env"], Some(VMM_UID));
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn restricts_rootless_vmm_to_own_dirs() {
     check_file_access(&ROOTLESS, None);
 }
 
 #[test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 fn never_runs_as_host_root() {
     for role in [Role::Vmm, Role::VsockBackend, Role::Monitor, Role::ImageExtractor, Role::Supervisor] {
         let dir = tempfile::tempdir().unwrap();

@@ -106,7 +106,7 @@ fn spawn_forwarding_muxer(dir: &Path) -> GuestLocation {
 }
 
 #[tokio::test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 async fn real_guest_accepts_only_first_push() {
     let dir = tempfile::tempdir().unwrap();
     let _init = WaitingInit::start(&dir.path().join("inbox"));

@@ -126,7 +126,7 @@ fn socket_inode(socket: &OwnedFd) -> u64 {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn dials_only_app_sockets() {
     if !namespaces::enter_mountns(&dials_only_app_sockets) {
         return;
@@ -163,7 +163,7 @@ fn dials_only_app_sockets() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn rejects_other_uids_and_evicts_idle_clients() {
     if !namespaces::enter_mountns(&rejects_other_uids_and_evicts_idle_clients) {
         return;
@@ -188,7 +188,7 @@ fn rejects_other_uids_and_evicts_idle_clients() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn reports_full_directory() {
     if !namespaces::enter_mountns(&reports_full_directory) {
         return;
@@ -248,7 +248,7 @@ fn serves_burst_of_clients() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn shares_one_group_only_listener() {
     if !namespaces::enter_mountns(&shares_one_group_only_listener) {
         return;
@@ -286,7 +286,7 @@ fn shares_one_group_only_listener() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn never_dials_renamed_egress_socket() {
     if !namespaces::enter_mountns(&never_dials_renamed_egress_socket) {
         return;
@@ -371,7 +371,7 @@ async fn run_supervisor(broker: PathBuf, id: u8) {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn keeps_accepting_across_restarts() {
     if !namespaces::enter_mountns(&keeps_accepting_across_restarts) {
         return;

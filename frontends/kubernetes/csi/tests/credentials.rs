@@ -17,7 +17,7 @@ use rustix::thread::{capabilities, set_thread_groups};
 use crate::broker::broker_request;
 
 #[test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 fn app_sees_an_unprivileged_peer() {
     // Mount namespace and credentials belong to this thread alone.
     let test = || {

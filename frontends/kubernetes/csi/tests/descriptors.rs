@@ -27,7 +27,7 @@ fn pass_descriptor(stream: &UnixStream) -> Result<usize, Errno> {
 }
 
 #[test]
-#[ignore = "kernel: needs Linux 6.16"]
+#[ignore = "needs user namespaces and Linux 6.16"]
 fn rejects_descriptor_passing() {
     if !namespaces::enter_mountns(&rejects_descriptor_passing) {
         return;

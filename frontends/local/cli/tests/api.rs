@@ -60,7 +60,7 @@ fn kill_daemon(host: &Host) {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn second_record_shares_new_volume() {
     let Some(host) = Host::enter(&second_record_shares_new_volume) else { return };
     let (client, mut workload) = prepare(&host, "true");
@@ -76,7 +76,7 @@ fn second_record_shares_new_volume() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn separates_lifecycle_steps() {
     let Some(host) = Host::enter(&separates_lifecycle_steps) else { return };
     let (client, mut workload) = prepare(&host, "trap 'exit 7' USR1; echo up; while :; do sleep 0.05; done");
@@ -109,7 +109,7 @@ fn separates_lifecycle_steps() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn repeated_calls_run_job_once() {
     let Some(host) = Host::enter(&repeated_calls_run_job_once) else { return };
     let (client, workload) = prepare(&host, "echo once");
@@ -129,7 +129,7 @@ fn repeated_calls_run_job_once() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn copies_before_first_start() {
     let Some(host) = Host::enter(&copies_before_first_start) else { return };
     let (client, workload) = prepare(&host, "cat /input");
@@ -142,7 +142,7 @@ fn copies_before_first_start() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn rejects_invalid_workloads() {
     let Some(host) = Host::enter(&rejects_invalid_workloads) else { return };
     let (client, valid) = prepare(&host, "true");
@@ -157,7 +157,7 @@ fn rejects_invalid_workloads() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn grants_and_revokes_at_once() {
     let Some(host) = Host::enter(&grants_and_revokes_at_once) else { return };
     let (client, workload) = prepare(&host, "sleep 9999");
@@ -179,7 +179,7 @@ fn grants_and_revokes_at_once() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn serves_only_its_user() {
     let Some(host) = Host::enter(&serves_only_its_user).map(Host::rootless) else { return };
     let socket = host.nova_home().join("node/api.sock");
@@ -199,7 +199,7 @@ fn serves_only_its_user() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn explains_other_version() {
     let Some(host) = Host::enter(&explains_other_version) else { return };
     let listener = UnixListener::bind(Home::at(host.nova_home()).unwrap().api_socket()).unwrap();
@@ -210,7 +210,7 @@ fn explains_other_version() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn hung_supervisor_delays_no_other_workload() {
     let Some(host) = Host::enter(&hung_supervisor_delays_no_other_workload) else { return };
     host.nova(&format!("{} sleep 9999", run(&host, "-d --name hung --dedicated")));
@@ -230,7 +230,7 @@ fn hung_supervisor_delays_no_other_workload() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn serves_more_than_253_workloads() {
     let Some(host) = Host::enter(&serves_more_than_253_workloads) else { return };
     let (client, template) = prepare(&host, "true");
@@ -246,7 +246,7 @@ fn serves_more_than_253_workloads() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn attached_run_survives_killed_daemon() {
     let Some(host) = Host::enter(&attached_run_survives_killed_daemon) else { return };
     let mut command = host.command(&format!("{} sh -c 'echo up; read code; exit $code'", run(&host, "--rm -i")));
@@ -260,7 +260,7 @@ fn attached_run_survives_killed_daemon() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn prints_events() {
     let Some(host) = Host::enter(&prints_events).map(Host::rootless) else { return };
     let path = host.dir().join("events");
@@ -285,7 +285,7 @@ fn prints_events() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn reports_supervisor_that_keeps_exiting() {
     let Some(host) = Host::enter(&reports_supervisor_that_keeps_exiting) else { return };
     fs::create_dir_all(Home::at(host.nova_home()).unwrap().join("node/shared/audit.jsonl")).unwrap();
@@ -295,7 +295,7 @@ fn reports_supervisor_that_keeps_exiting() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn successor_inherits_only_audit_log() {
     let Some(host) = Host::enter(&successor_inherits_only_audit_log) else { return };
     let dir = Home::at(host.nova_home()).unwrap().join("node/dedicated/job.local/own");
@@ -309,7 +309,7 @@ fn successor_inherits_only_audit_log() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn stop_cancels_pending_start() {
     let Some(host) = Host::enter(&stop_cancels_pending_start) else { return };
     let (client, workload) = prepare(&host, "true");
@@ -323,7 +323,7 @@ fn stop_cancels_pending_start() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn revoke_reports_hung_callee() {
     let Some(host) = Host::enter(&revoke_reports_hung_callee) else { return };
     let (client, workload) = prepare(&host, "sleep 9999");
@@ -338,7 +338,7 @@ fn revoke_reports_hung_callee() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn removal_waits_for_published_port() {
     let Some(host) = Host::enter(&removal_waits_for_published_port) else { return };
     let server = format!("{} sleep 9999", run(&host, "-d --name web -p 7000:80"));
@@ -359,7 +359,7 @@ fn removal_waits_for_published_port() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn removes_abandoned_workload() {
     let Some(host) = Host::enter(&removes_abandoned_workload) else { return };
     let (client, workload) = prepare(&host, "true");
@@ -371,7 +371,7 @@ fn removes_abandoned_workload() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn restart_outlives_attached_run() {
     let Some(host) = Host::enter(&restart_outlives_attached_run) else { return };
     let mut cli = host.command(&format!("{} sleep 9999", run(&host, "--rm --name job"))).spawn().unwrap();
@@ -383,7 +383,7 @@ fn restart_outlives_attached_run() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn forced_removal_has_exit_code() {
     let Some(host) = Host::enter(&forced_removal_has_exit_code) else { return };
     let (client, workload) = prepare(&host, "sleep 9999");

@@ -65,7 +65,7 @@ impl Terminal {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn resumes_after_hangup() {
     let Some(host) = Host::enter(&resumes_after_hangup).map(Host::rootless) else { return };
     let mut first = Terminal::open(&host, 80, &run(&host, "-it --rm --name dev"));
@@ -89,7 +89,7 @@ fn resumes_after_hangup() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn failed_output_detaches() {
     let Some(host) = Host::enter(&failed_output_detaches).map(Host::rootless) else { return };
     let script = "sh -c 'until test -e /done; do echo tick; sleep 0.1; done'";
@@ -105,7 +105,7 @@ fn failed_output_detaches() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn redraws_at_same_size() {
     let Some(host) = Host::enter(&redraws_at_same_size).map(Host::rootless) else { return };
     let script = r#"sh -c 'trap "stty size" WINCH; trap exit HUP; echo ready; while :; do sleep 0.1; done'"#;
@@ -117,7 +117,7 @@ fn redraws_at_same_size() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn restarts_in_a_terminal() {
     let Some(host) = Host::enter(&restarts_in_a_terminal).map(Host::rootless) else { return };
     host.script("git init app; echo a > app/a");
@@ -141,7 +141,7 @@ fn restarts_in_a_terminal() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn start_copies_all_streams() {
     let Some(host) = Host::enter(&start_copies_all_streams).map(Host::rootless) else { return };
     host.nova(&format!("{} sh -c 'echo early; cat'", run(&host, "-i --init --name job")));
@@ -156,7 +156,7 @@ fn start_copies_all_streams() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn restores_terminal_modes() {
     let Some(host) = Host::enter(&restores_terminal_modes).map(Host::rootless) else { return };
     let script = r#"sh -c 'test -e /ran && printf "\033[?1;1000;2004h\033[?1000l ready" && exec cat

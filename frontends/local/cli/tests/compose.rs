@@ -40,7 +40,7 @@ fn write_project(host: &Host, compose: &str) {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn manages_a_project() {
     let Some(host) = Host::enter(&manages_a_project) else { return };
     write_project(&host, COMPOSE);
@@ -66,7 +66,7 @@ fn manages_a_project() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn holds_back_dependents_of_failed_service() {
     let Some(host) = Host::enter(&holds_back_dependents_of_failed_service) else { return };
     for (from, to, error, dependent) in [

@@ -43,7 +43,7 @@ fn default_limit_applies_between_workloads() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn rejects_unreachable_limit() {
     let Some(host) = Host::enter(&rejects_unreachable_limit).map(Host::rootless) else { return };
     setrlimit(Resource::Nofile, Rlimit { current: Some(4096), maximum: Some(4096) }).unwrap();

@@ -17,7 +17,7 @@ fn check_exited_workload(host: &Host, isolation: &str) {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn follows_docker_path_rules() {
     let Some(host) = Host::enter(&follows_docker_path_rules).map(Host::rootless) else { return };
     let layer = Layer::new().program("sleep").dir("to", 0o755).symlink("alias", "/to").symlink("host", "/mnt/user");
@@ -54,7 +54,7 @@ fn follows_docker_path_rules() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn copies_with_exited_container() {
     let Some(host) = Host::enter(&copies_with_exited_container).map(Host::rootless) else { return };
     check_exited_workload(&host, "container");

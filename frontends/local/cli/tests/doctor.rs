@@ -145,7 +145,7 @@ fn check<'r>(report: &'r Value, id: &str) -> &'r Value {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn names_missing_prerequisites_with_fixes() {
     let Some(host) = Host::enter(&names_missing_prerequisites_with_fixes).map(Host::rootless) else { return };
     let report = host.json("doctor --json");
@@ -178,7 +178,7 @@ fn names_missing_prerequisites_with_fixes() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn explains_broken_prerequisites() {
     let Some(host) = Host::enter(&explains_broken_prerequisites).map(Host::rootless) else { return };
 
@@ -200,7 +200,7 @@ fn explains_broken_prerequisites() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn diagnoses_operator_node() {
     if !enter_own_host(&diagnoses_operator_node) {
         return;
@@ -305,7 +305,7 @@ fn diagnoses_operator_node() {
 }
 
 #[test]
-#[ignore = "interop: needs SPIRE"]
+#[ignore = "needs SPIRE"]
 fn diagnoses_spire_outage() {
     let mut spire = Spire::start("nova.test");
     for (workload, pod) in [("x", POD_X), ("service-a", POD_A), ("b", POD_B)] {
@@ -327,7 +327,7 @@ fn diagnoses_spire_outage() {
 }
 
 #[test]
-#[ignore = "interop: needs Vault"]
+#[ignore = "needs interop tools (Vault)"]
 fn diagnoses_vault_outage() {
     let mut vault = Vault::start();
     vault.put_secret("t/x/api-key", json!({"value": "secret"}));
@@ -348,7 +348,7 @@ fn diagnoses_vault_outage() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces and iproute2"]
+#[ignore = "needs user namespaces (iproute2)"]
 fn diagnoses_missing_route() {
     if !enter_netns_with_loopback(&diagnoses_missing_route) {
         return;
@@ -364,7 +364,7 @@ fn diagnoses_missing_route() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn diagnoses_local_node() {
     let Some(host) = Host::enter(&diagnoses_local_node) else { return };
     let local = Doctor(|args: &str| {
@@ -401,7 +401,7 @@ fn diagnoses_local_node() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn run_names_missing_subordinate_ids() {
     let Some(host) = Host::enter(&run_names_missing_subordinate_ids).map(Host::rootless) else { return };
     let image = nova_testkit::oci::busybox().write(&host.dir().join("busybox"));

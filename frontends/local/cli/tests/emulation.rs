@@ -11,7 +11,7 @@ use crate::common::{Host, Output};
 const QEMU_STUB: &str = "#!/bin/sh\nrm /mnt/user/works 2> /dev/null && exit\necho 'stub: busy' >&2; exit 1\n";
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn refuses_emulation_without_opt_in() {
     let Some(host) = Host::enter(&refuses_emulation_without_opt_in).map(without_kvm) else { return };
     fs::write("/mnt/tools/qemu-system-x86_64", QEMU_STUB).unwrap();
@@ -41,7 +41,7 @@ fn refuses_emulation_without_opt_in() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn reports_emulated_microvm() {
     let Some(host) = Host::enter(&reports_emulated_microvm).map(without_kvm) else { return };
     let image = busybox().write(&host.dir().join("busybox"));

@@ -23,7 +23,7 @@ fn wait_for_state(host: &Host, name: &str, state: &str) {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn survives_full_disk() {
     let Some(host) = Host::enter(&survives_full_disk) else { return };
     let home = host.nova_home();
@@ -59,7 +59,7 @@ fn survives_full_disk() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn counts_inodes_and_deleted_files() {
     let Some(host) = Host::enter(&counts_inodes_and_deleted_files) else { return };
     let host = host.rootless();
@@ -80,7 +80,7 @@ fn counts_inodes_and_deleted_files() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn kills_workload_that_fills_a_mount() {
     let Some(host) = Host::enter(&kills_workload_that_fills_a_mount) else { return };
     let disk = host.nova_home().parent().unwrap();
@@ -98,7 +98,7 @@ fn kills_workload_that_fills_a_mount() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn damaged_files_affect_one_workload() {
     let Some(host) = Host::enter(&damaged_files_affect_one_workload) else { return };
     let path =
@@ -137,7 +137,7 @@ fn damaged_files_affect_one_workload() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn interrupted_agent_stop_does_not_rerun_job() {
     let Some(host) = Host::enter(&interrupted_agent_stop_does_not_rerun_job) else { return };
     let script = "trap \"echo stopping\" TERM; echo boot; until [ -e /go ]; do sleep 0.05; done";

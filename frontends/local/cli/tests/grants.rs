@@ -40,7 +40,7 @@ fn verdict_now(host: &Host, id: &str) -> Value {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn denial_leads_to_narrowest_grant() {
     let Some(host) = Host::enter(&denial_leads_to_narrowest_grant) else { return };
     host.nova(&format!("{RUN} -d --name app {} sleep 9999", image(&host)));
@@ -88,7 +88,7 @@ fn denial_leads_to_narrowest_grant() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn why_reports_unavailable_callee() {
     let Some(host) = Host::enter(&why_reports_unavailable_callee) else { return };
     let image = image(&host);
@@ -110,7 +110,7 @@ fn why_reports_unavailable_callee() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn private_addresses_are_granted_singly() {
     let Some(host) = Host::enter(&private_addresses_are_granted_singly) else { return };
     ip("address add 10.200.0.1/24 dev uplink");
@@ -137,7 +137,7 @@ fn private_addresses_are_granted_singly() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn removed_workload_gets_a_flag_instead_of_a_grant() {
     let Some(host) = Host::enter(&removed_workload_gets_a_flag_instead_of_a_grant) else { return };
     let image = image(&host);
@@ -157,7 +157,7 @@ fn removed_workload_gets_a_flag_instead_of_a_grant() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn secret_is_injected_and_never_exported() {
     const VALUE: &str = "s3cr3t-value";
     let Some(host) = Host::enter(&secret_is_injected_and_never_exported) else { return };
@@ -197,7 +197,7 @@ fn secret_is_injected_and_never_exported() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn secret_needs_exact_grant() {
     const TOOLS: &str = "allow app 'https://api.example.com/mcp tools=read'";
     const WITH_KEY: &str = "--oauth2-bearer nova_credential_key https://api.example.com";
@@ -226,7 +226,7 @@ fn secret_needs_exact_grant() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn only_presets_filter_requests() {
     let Some(host) = Host::enter(&only_presets_filter_requests) else { return };
     let flags = "--preset npm --secret KEY@api.example.com,app_credentials=allow";
@@ -244,7 +244,7 @@ fn only_presets_filter_requests() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn skips_taken_loopback_address() {
     let Some(host) = Host::enter(&skips_taken_loopback_address) else { return };
     let image = image(&host);
@@ -259,7 +259,7 @@ fn skips_taken_loopback_address() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn adds_and_revokes_grants() {
     let Some(host) = Host::enter(&adds_and_revokes_grants).map(Host::rootless) else { return };
     host.nova(&format!("{RUN} -d --name app {} sleep 9999", image(&host)));
@@ -296,7 +296,7 @@ fn adds_and_revokes_grants() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn allows_all_suggestions() {
     let Some(host) = Host::enter(&allows_all_suggestions).map(Host::rootless) else { return };
     let image = image(&host);
@@ -329,7 +329,7 @@ fn allows_all_suggestions() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn observe_has_last_call_in_full() {
     let Some(host) = Host::enter(&observe_has_last_call_in_full) else { return };
     let image = image(&host);

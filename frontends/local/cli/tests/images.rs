@@ -97,7 +97,7 @@ fn docker_archive(image: &Image, layers: &[&str]) -> Layer {
 }
 
 #[test]
-#[ignore = "nova: needs root, squashfs-tools and umoci"]
+#[ignore = "needs root and nova tools"]
 fn flattens_like_umoci() {
     const NET_BIND_SERVICE: [u8; 20] = [1, 0, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     let long = "long/".repeat(40) + "name";
@@ -142,7 +142,7 @@ fn flattens_like_umoci() {
 }
 
 #[test]
-#[ignore = "nova: needs root and squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn hostile_layer_stays_in_cache() {
     let cache = Cache::new();
     let outside = cache.path("outside");
@@ -167,7 +167,7 @@ fn hostile_layer_stays_in_cache() {
 }
 
 #[test]
-#[ignore = "nova: needs root and squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn other_users_cannot_read_images() {
     let cache = Cache::new();
     let reference = Image::new().layer(Layer::new().file("setuid", 0o4755, "")).write(&cache.path("layout"));
@@ -186,7 +186,7 @@ fn other_users_cannot_read_images() {
 }
 
 #[test]
-#[ignore = "nova: needs user namespaces and squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn unpacks_with_one_mapped_user() {
     if !enter_userns(&unpacks_with_one_mapped_user) {
         return;
@@ -201,7 +201,7 @@ fn unpacks_with_one_mapped_user() {
 }
 
 #[test]
-#[ignore = "nova: needs root, uidmap and squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn works_without_root() {
     let Some(host) = Host::enter(&works_without_root).map(Host::rootless) else { return };
     let id = host.nova(&format!("pull {}", Image::new().layer(Layer::new().file("a/b", 0o644, "")).write(host.dir())));
@@ -227,7 +227,7 @@ fn rejects_layer_that_differs_from_diff_id() {
 }
 
 #[test]
-#[ignore = "nova: needs squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn piped_archive_cannot_claim_cached_image() {
     let cache = Cache::new();
     let mut image = image_with("private");
@@ -369,7 +369,7 @@ fn explains_docker_usage_in_terms_of_flags() {
 }
 
 #[test]
-#[ignore = "nova: needs squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn only_pull_applies_tags_of_archive() {
     let cache = Cache::new();
     let image = image_with("contents");
@@ -386,7 +386,7 @@ fn only_pull_applies_tags_of_archive() {
 }
 
 #[test]
-#[ignore = "nova: needs squashfs-tools and skopeo"]
+#[ignore = "needs root and nova tools"]
 fn imports_archives() {
     let cache = Cache::new();
     let image = image_with("contents");
@@ -412,7 +412,7 @@ fn imports_archives() {
 }
 
 #[test]
-#[ignore = "nova: needs squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn reads_all_members_of_gzip_layer() {
     let cache = Cache::new();
     let mut image = image_with("contents");
@@ -421,7 +421,7 @@ fn reads_all_members_of_gzip_layer() {
 }
 
 #[test]
-#[ignore = "nova: needs squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn follows_changes_of_local_sources() {
     let cache = Cache::new();
     for image in [image_with("1"), image_with("2")] {
@@ -441,7 +441,7 @@ fn follows_changes_of_local_sources() {
 }
 
 #[test]
-#[ignore = "nova: needs squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn keeps_image_that_a_workload_uses() {
     let cache = Cache::new();
     let reference = image_with("").write(&cache.path(&"long".repeat(30)));
@@ -461,7 +461,7 @@ fn keeps_image_that_a_workload_uses() {
 }
 
 #[test]
-#[ignore = "nova: needs squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn survives_concurrent_and_killed_pulls() {
     let cache = Cache::new();
     let pull = format!("pull {}", image_with("contents").write(&cache.path("layout")));
@@ -495,7 +495,7 @@ fn survives_concurrent_and_killed_pulls() {
 }
 
 #[test]
-#[ignore = "nova: needs user namespaces and squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn survives_full_disk() {
     if !enter_mountns(&survives_full_disk) {
         return;
@@ -525,7 +525,7 @@ fn survives_full_disk() {
 }
 
 #[test]
-#[ignore = "nova: needs user namespaces and squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn image_data_leaves_free_space() {
     if !enter_mountns(&image_data_leaves_free_space) {
         return;

@@ -134,21 +134,21 @@ fn check_sigterm(status: &Value) {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and QEMU"]
+#[ignore = "needs root and nova tools"]
 fn confines_root_node() {
     let Some(host) = Host::enter(&confines_root_node) else { return };
     check_jails(&host);
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and QEMU"]
+#[ignore = "needs root and nova tools"]
 fn confines_rootless_node() {
     let Some(host) = Host::enter(&confines_rootless_node) else { return };
     check_jails(&host.rootless());
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn confines_image_tools() {
     let Some(host) = Host::enter(&confines_image_tools) else { return };
     let host = host.rootless();
@@ -232,7 +232,7 @@ fn confines_rootless_unpacking() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn read_only_share_passes_no_connection() {
     let Some(host) = Host::enter(&read_only_share_passes_no_connection) else { return };
     let host = host.rootless();
@@ -273,7 +273,7 @@ fn read_only_share_passes_no_connection() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn dedicated_accepts_longest_paths() {
     let Some(host) = Host::enter(&dedicated_accepts_longest_paths) else { return };
     let image = busybox().write(&host.dir().join("busybox"));

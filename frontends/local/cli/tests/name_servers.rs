@@ -36,7 +36,7 @@ fn echoes(mut stream: &TcpStream) -> bool {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn change_keeps_connections() {
     let Some(host) = Host::enter(&change_keeps_connections) else { return };
     start_link_local_server(&host);

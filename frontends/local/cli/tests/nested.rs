@@ -8,7 +8,7 @@ use nova_testkit::programs::try_run;
 use crate::common::Host;
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn nests_sandboxes_without_reaching_host() {
     let Some(host) = Host::enter(&nests_sandboxes_without_reaching_host).map(Host::rootless) else { return };
     std::fs::write(host.dir().join("probe.c"), include_str!("vsock_probe.c")).unwrap();

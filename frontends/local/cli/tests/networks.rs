@@ -50,7 +50,7 @@ fn restart_with(host: &Host, variables: &[(&str, &str)]) {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn uses_https_proxy() {
     const PROXY: (&str, &str) = ("HTTPS_PROXY", "http://me:p%40ssword@localhost:3128");
 
@@ -92,7 +92,7 @@ fn uses_https_proxy() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn fake_ip_needs_named_host() {
     let Some(host) = Host::enter(&fake_ip_needs_named_host).map(Host::rootless) else { return };
     ip("address add 198.18.0.1/15 dev uplink");
@@ -111,7 +111,7 @@ fn fake_ip_needs_named_host() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn guest_trusts_private_ca() {
     const BUNDLE: &str = "etc/ssl/certs/ca-certificates.crt";
 
@@ -125,7 +125,7 @@ fn guest_trusts_private_ca() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn grants_one_host_port() {
     let Some(host) = Host::enter(&grants_one_host_port).map(Host::rootless) else { return };
     let _granted = [serve("127.0.0.1:11434"), serve("[::1]:11435")];

@@ -33,7 +33,7 @@ fn get(addr: &str) -> std::io::Result<String> {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn grant_is_narrow_audited_and_temporary() {
     let Some(host) = Host::enter(&grant_is_narrow_audited_and_temporary) else { return };
     let run = format!("run -d --isolation container --stop-timeout 0 {}", busybox().write(&host.dir().join("image")));
@@ -109,7 +109,7 @@ fn grant_is_narrow_audited_and_temporary() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn reaches_dedicated_supervisor() {
     let Some(host) = Host::enter(&reaches_dedicated_supervisor).map(Host::rootless) else { return };
     let image = busybox().write(&host.dir().join("image"));

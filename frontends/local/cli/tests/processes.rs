@@ -12,7 +12,7 @@ use crate::common::{Host, TIMEOUT};
 const CONTAINER: &str = "run --isolation container";
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn init_reaps_children_of_cancelled_exec() {
     let Some(host) = Host::enter(&init_reaps_children_of_cancelled_exec).map(Host::rootless) else { return };
     let image = busybox().write(&host.dir().join("busybox"));
@@ -35,7 +35,7 @@ fn init_reaps_children_of_cancelled_exec() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn timeout_stops_workload() {
     let Some(host) = Host::enter(&timeout_stops_workload).map(Host::rootless) else { return };
     let image = busybox().write(&host.dir().join("busybox"));
@@ -50,7 +50,7 @@ fn timeout_stops_workload() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn null_mount_hides_file() {
     let Some(host) = Host::enter(&null_mount_hides_file) else { return };
     let image = busybox().write(&host.dir().join("busybox"));
@@ -62,7 +62,7 @@ fn null_mount_hides_file() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn null_mount_skips_missing_file() {
     let Some(host) = Host::enter(&null_mount_skips_missing_file).map(Host::rootless) else { return };
     let image = busybox().write(&host.dir().join("busybox"));

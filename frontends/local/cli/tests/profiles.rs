@@ -18,7 +18,7 @@ use crate::common::Host;
 const BOTH: &str = "sh -c '/opt/one/true && echo one; /opt/two/true && echo two; exit 0'";
 
 #[test]
-#[ignore = "nova: needs root, crun and squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn enforces_approved_recordings_in_container() {
     let Some(host) = Host::enter(&enforces_approved_recordings_in_container) else { return };
     let image = write_image(&host);
@@ -47,7 +47,7 @@ fn enforces_approved_recordings_in_container() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn confinement_is_never_lost_silently() {
     let Some(host) = Host::enter(&confinement_is_never_lost_silently) else { return };
     let run = format!("run --isolation container --stop-timeout 0 --name job {}", write_image(&host));

@@ -34,7 +34,7 @@ fn call(host: &Host, caller: &str, name: &str) -> String {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn grants_stay_in_their_project() {
     let Some(host) = Host::enter(&grants_stay_in_their_project) else { return };
     let shop = json!({"services": {"db": server("shop", &[]), "web": server("web", &["db"])}});
@@ -208,7 +208,7 @@ fn explains_denial_of_recreated_service() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn uses_created_volumes() {
     let Some(host) = Host::enter(&uses_created_volumes).map(Host::rootless) else { return };
     let mut db = server("db", &[]);
@@ -229,7 +229,7 @@ fn uses_created_volumes() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn serializes_concurrent_ups() {
     let Some(host) = Host::enter(&serializes_concurrent_ups).map(Host::rootless) else { return };
     let mut db = server("db", &[]);

@@ -123,7 +123,7 @@ fn with_logins(cache: &Cache, args: &str, auths: serde_json::Value) -> Command {
 }
 
 #[test]
-#[ignore = "nova: needs squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn retries_and_resumes() {
     let image = image_with("contents");
     let layer = first_layer(&image);
@@ -143,7 +143,7 @@ fn retries_and_resumes() {
 }
 
 #[test]
-#[ignore = "nova: needs squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn restarts_if_range_is_ignored() {
     let image = image_with("contents");
     let layer = image.layers[0].clone();
@@ -157,7 +157,7 @@ fn restarts_if_range_is_ignored() {
 }
 
 #[test]
-#[ignore = "nova: needs squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn renews_tokens_with_oauth() {
     let tokens = ScriptedRegistry::start(|exchange| match exchange.attempt {
         _ if !exchange.has("POST") || !exchange.has("refresh_token=identity&scope=x") => reply("401 Unauthorized", b""),
@@ -181,7 +181,7 @@ fn renews_tokens_with_oauth() {
 }
 
 #[test]
-#[ignore = "nova: needs squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn mirror_gets_only_its_own_login() {
     let [mirror, registry] = [(); 2].map(|()| {
         ScriptedRegistry::start(|exchange| match exchange.has("authorization") {
@@ -209,7 +209,7 @@ fn mirror_gets_only_its_own_login() {
 }
 
 #[test]
-#[ignore = "nova: needs squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn shares_repairs_and_collects_layers() {
     let cache = Cache::new();
     let registry = ScriptedRegistry::start(|exchange| exchange.response);
@@ -230,7 +230,7 @@ fn shares_repairs_and_collects_layers() {
 }
 
 #[test]
-#[ignore = "nova: needs squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn collection_spares_running_pulls() {
     let image = image_with("contents");
     let layer = first_layer(&image);
@@ -256,7 +256,7 @@ fn collection_spares_running_pulls() {
 }
 
 #[test]
-#[ignore = "nova: needs squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn digests_do_not_unlock_cache() {
     let image = image_with("private");
     let missing = format!("/v2/thief/blobs/{}", first_layer(&image));

@@ -74,7 +74,7 @@ impl Registry {
 }
 
 #[test]
-#[ignore = "nova: needs root, docker-registry and skopeo"]
+#[ignore = "needs root and nova tools"]
 fn uses_docker_credentials() {
     let Some(host) = Host::enter(&uses_docker_credentials) else { return };
     let registry = Registry::start_private(&host);
@@ -105,7 +105,7 @@ fn uses_docker_credentials() {
 }
 
 #[test]
-#[ignore = "nova: needs root, docker-registry and skopeo"]
+#[ignore = "needs root and nova tools"]
 fn resolves_tags_digests_and_platforms() {
     let Some(host) = Host::enter(&resolves_tags_digests_and_platforms) else { return };
     let registry = Registry::start(&host);
@@ -136,7 +136,7 @@ fn resolves_tags_digests_and_platforms() {
 }
 
 #[test]
-#[ignore = "nova: needs root, docker-registry and skopeo"]
+#[ignore = "needs root and nova tools"]
 fn rejects_tampered_registry() {
     let Some(host) = Host::enter(&rejects_tampered_registry) else { return };
     let registry = Registry::start(&host);
@@ -164,7 +164,7 @@ fn rejects_tampered_registry() {
 }
 
 #[test]
-#[ignore = "nova: needs root, docker-registry and skopeo"]
+#[ignore = "needs root and nova tools"]
 fn verifies_tls_and_uses_proxy() {
     let Some(host) = Host::enter(&verifies_tls_and_uses_proxy) else { return };
     let file = |name| host.internet_dir().join(name);
@@ -242,7 +242,7 @@ fn redirect(url: &str) -> String {
 }
 
 #[test]
-#[ignore = "nova: needs root, docker-registry and skopeo"]
+#[ignore = "needs root and nova tools"]
 fn follows_token_service_and_redirects() {
     let Some(host) = Host::enter(&follows_token_service_and_redirects) else { return };
     let storage = Registry::start(&host);
@@ -266,7 +266,7 @@ fn follows_token_service_and_redirects() {
 }
 
 #[test]
-#[ignore = "nova: needs root"]
+#[ignore = "needs root and nova tools"]
 fn checks_realms_and_redirects() {
     let Some(host) = Host::enter(&checks_realms_and_redirects) else { return };
     serve("127.0.0.1:5001", |head| match head.split(' ').nth(1).unwrap() {

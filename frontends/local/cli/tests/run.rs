@@ -51,7 +51,7 @@ fn kill_process(pid: &Value) {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn refuses_limits_without_cgroups() {
     // The host's systemd is outside this PID namespace.
     let Some(host) = Host::enter(&refuses_limits_without_cgroups) else { return };
@@ -74,7 +74,7 @@ fn refuses_limits_without_cgroups() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn applies_image_configuration_and_flags() {
     let Some(host) = Host::enter(&applies_image_configuration_and_flags) else { return };
     let image = busybox()
@@ -101,7 +101,7 @@ fn applies_image_configuration_and_flags() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn rejects_bad_input_and_keeps_nothing() {
     let Some(host) = Host::enter(&rejects_bad_input_and_keeps_nothing) else { return };
     let image = image(&host);
@@ -127,7 +127,7 @@ fn rejects_bad_input_and_keeps_nothing() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn calls_between_workloads_use_mtls() {
     let Some(host) = Host::enter(&calls_between_workloads_use_mtls) else { return };
     // A host service on the same port must not interfere.
@@ -158,7 +158,7 @@ fn calls_between_workloads_use_mtls() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn stops_starts_and_restarts() {
     let Some(host) = Host::enter(&stops_starts_and_restarts) else { return };
     let image = image(&host);
@@ -202,7 +202,7 @@ fn stops_starts_and_restarts() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn recovers_from_killed_processes() {
     let Some(host) = Host::enter(&recovers_from_killed_processes) else { return };
     let image = image(&host);
@@ -229,7 +229,7 @@ fn recovers_from_killed_processes() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn renews_bundle_and_svids() {
     let Some(host) = Host::enter(&renews_bundle_and_svids) else { return };
     host.nova(&format!("{RUN} -d --name web -p 8080:80 {} {SERVER}", image(&host)));
@@ -262,14 +262,14 @@ fn check_shared_home(host: &Host, flags: &str) {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn container_share_hides_state() {
     let Some(host) = Host::enter(&container_share_hides_state) else { return };
     check_shared_home(&host.rootless(), "--isolation container");
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and QEMU"]
+#[ignore = "needs root and nova tools"]
 fn rootless_microvm_share_hides_state() {
     let Some(host) = Host::enter(&rootless_microvm_share_hides_state) else { return };
     check_shared_home(&host.rootless(), "");
@@ -323,7 +323,7 @@ fn check_demo(demo: &mut Command) {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn words_denials_for_local_user() {
     let Some(host) = Host::enter(&words_denials_for_local_user).map(Host::rootless) else { return };
     let request = r"GET /other HTTP/1.1\r\nHost: api.example.com\r\nConnection: close\r\n\r\n";

@@ -20,7 +20,7 @@ fn received_token(host: &Host) -> Value {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn placeholder_selects_own_value() {
     let Some(host) = Host::enter(&placeholder_selects_own_value).map(Host::rootless) else { return };
     let image = image(&host);
@@ -35,7 +35,7 @@ fn placeholder_selects_own_value() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn host_takes_several_secrets() {
     let Some(host) = Host::enter(&host_takes_several_secrets).map(Host::rootless) else { return };
     let flags = "--secret A@api.example.com,other.example.com --secret B@api.example.com,header=x-app,parameter=app";
@@ -66,7 +66,7 @@ fn host_takes_several_secrets() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn follows_secret_file() {
     let Some(host) = Host::enter(&follows_secret_file).map(Host::rootless) else { return };
     let token = host.dir().join("token");
@@ -96,7 +96,7 @@ fn follows_secret_file() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn refuses_secret_in_writable_share() {
     let Some(host) = Host::enter(&refuses_secret_in_writable_share).map(Host::rootless) else { return };
     let image = image(&host);
@@ -114,7 +114,7 @@ fn refuses_secret_in_writable_share() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and Git"]
+#[ignore = "needs root and nova tools"]
 fn git_clone_uses_secret() {
     let Some(host) = Host::enter(&git_clone_uses_secret).map(Host::rootless) else { return };
     let remote = host.internet_dir().join("www/acme/private.git");
@@ -133,7 +133,7 @@ fn git_clone_uses_secret() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn checkout_cannot_retarget_secret() {
     let Some(host) = Host::enter(&checkout_cannot_retarget_secret).map(Host::rootless) else { return };
     host.script("echo first-value > first; echo second-value > second; echo private-value > .env; ln -s first key");

@@ -40,7 +40,7 @@ fn check_settings(host: &Host, isolation: &str) {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn container_applies_settings() {
     let Some(host) = Host::enter(&container_applies_settings).map(Host::rootless) else { return };
     check_settings(&host, "--isolation container");

@@ -52,7 +52,7 @@ fn maps_users_and_refuses_setuid() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and QEMU"]
+#[ignore = "needs root and nova tools"]
 fn rootless_maps_users_and_refuses_setuid() {
     let Some(host) = Host::enter(&rootless_maps_users_and_refuses_setuid) else { return };
     check_owners_and_modes(&host.rootless(), 100_998);

@@ -7,7 +7,7 @@ use nova_testkit::oci::busybox;
 use crate::common::{Host, sh};
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn container_follows_only_unmounts() {
     let Some(host) = Host::enter(&container_follows_only_unmounts).map(Host::rootless) else { return };
     check_propagation(&host, "container");

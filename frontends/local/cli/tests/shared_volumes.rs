@@ -57,7 +57,7 @@ fn remedy_shares_data_of_disk() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn symlinks_stay_in_volume() {
     let Some(host) = Host::enter(&symlinks_stay_in_volume) else { return };
     let app = app_image(&host);

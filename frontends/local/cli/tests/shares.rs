@@ -11,7 +11,7 @@ use crate::common::Host;
 const RUN: &str = "run --isolation container";
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn guest_cannot_supply_host_programs() {
     let Some(host) = Host::enter(&guest_cannot_supply_host_programs) else { return };
     let image = busybox().write(&host.dir().join("busybox"));
@@ -29,7 +29,7 @@ fn guest_cannot_supply_host_programs() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn planted_symlink_is_not_followed() {
     let Some(host) = Host::enter(&planted_symlink_is_not_followed) else { return };
     let image = busybox().write(&host.dir().join("busybox"));
@@ -54,7 +54,7 @@ fn planted_symlink_is_not_followed() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn service_cannot_change_its_project_unnoticed() {
     let Some(host) = Host::enter(&service_cannot_change_its_project_unnoticed) else { return };
     busybox().write(&host.dir().join("busybox"));
@@ -95,7 +95,7 @@ fn service_cannot_change_its_project_unnoticed() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn approves_only_access_that_was_shown() {
     let Some(host) = Host::enter(&approves_only_access_that_was_shown) else { return };
     let image = busybox().write(&host.dir().join("busybox"));
@@ -129,7 +129,7 @@ fn approves_only_access_that_was_shown() {
 }
 
 #[test]
-#[ignore = "nova: needs root"]
+#[ignore = "needs root and nova tools"]
 fn yes_does_not_lift_refusals() {
     let Some(host) = Host::enter(&yes_does_not_lift_refusals) else { return };
     let write = |keys: &str| {
@@ -165,7 +165,7 @@ fn yes_does_not_lift_refusals() {
 }
 
 #[test]
-#[ignore = "nova: needs root"]
+#[ignore = "needs root and nova tools"]
 fn distrusts_mounted_directories() {
     let Some(host) = Host::enter(&distrusts_mounted_directories) else { return };
     fs::create_dir(host.dir().join("tar")).unwrap();

@@ -110,7 +110,7 @@ fn connects_run_workloads() {
 }
 
 #[test]
-#[ignore = "nova: needs root"]
+#[ignore = "needs root and nova tools"]
 fn refuses_hidden_access() {
     let Some(host) = Host::enter(&refuses_hidden_access).map(Host::rootless) else { return };
     host.script("echo FROM scratch > Dockerfile; echo made-up-key > key");

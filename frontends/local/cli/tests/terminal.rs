@@ -96,7 +96,7 @@ fn check_binary_streams(host: &Host, prefix: &str) {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn copies_streams_exactly() {
     let Some(host) = Host::enter(&copies_streams_exactly) else { return };
     host.nova(&format!("{} sleep 9999", run(&host, "-d --name idle -e A=1")));
@@ -118,7 +118,7 @@ fn copies_streams_exactly() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn drives_a_terminal() {
     let Some(host) = Host::enter(&drives_a_terminal) else { return };
     host.nova(&format!("{} sleep 9999", run(&host, "-d --name idle")));
@@ -156,7 +156,7 @@ fn drives_a_terminal() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn forwards_signals() {
     let Some(host) = Host::enter(&forwards_signals) else { return };
     let script =
@@ -199,7 +199,7 @@ fn forwards_signals() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn prints_and_follows_logs() {
     let Some(host) = Host::enter(&prints_and_follows_logs) else { return };
     host.nova(&format!(
@@ -226,7 +226,7 @@ fn prints_and_follows_logs() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn resets_terminal_before_summary() {
     let Some(host) = Host::enter(&resets_terminal_before_summary) else { return };
     let args = format!(r#"{} sh -c 'wget -q api.example.com; printf "\033[8m\033Pend"'"#, run(&host, "--rm"));
@@ -247,7 +247,7 @@ fn resets_terminal_before_summary() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn fits_term_and_locale_to_image() {
     let Some(host) = Host::enter(&fits_term_and_locale_to_image).map(Host::rootless) else { return };
     let layer = Layer::new()

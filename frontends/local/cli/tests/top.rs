@@ -53,7 +53,7 @@ fn image(host: &Host) -> String {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and tmux"]
+#[ignore = "needs root and nova tools"]
 fn explains_and_allows_selected_denial() {
     let Some(host) = Host::enter(&explains_and_allows_selected_denial) else { return };
     host.nova(&format!("{RUN} --name app --allow 'GET http://api.example.com/ok' {} sleep 9999", image(&host)));

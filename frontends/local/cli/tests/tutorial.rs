@@ -20,7 +20,7 @@ nova() {
 "#;
 
 #[test]
-#[ignore = "nova: needs root, crun and nginx"]
+#[ignore = "needs root and nova tools"]
 fn getting_started_runs() {
     let Some(host) = Host::enter(&getting_started_runs) else { return };
     let roots = host.internet_dir().join("ca.pem");

@@ -36,7 +36,7 @@ statsd.StatsClient("api.example.com").incr("jobs")
 "#;
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn stock_clients_reach_only_granted_ports() {
     let Some(host) = Host::enter(&stock_clients_reach_only_granted_ports) else { return };
     let log = host.internet_dir().join("datagrams");

@@ -23,7 +23,7 @@ fn count(host: &Host) -> usize {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn removes_volumes_as_docker_does() {
     let Some(host) = Host::enter(&removes_volumes_as_docker_does) else { return };
     let host = host.rootless();
@@ -47,7 +47,7 @@ fn removes_volumes_as_docker_does() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn volumes_survive_recreation() {
     let Some(host) = Host::enter(&volumes_survive_recreation) else { return };
     image(&host);
@@ -123,7 +123,7 @@ fn microvm_gets_volume_and_lock_warning() {
 }
 
 #[test]
-#[ignore = "nova: needs root and crun"]
+#[ignore = "needs root and nova tools"]
 fn image_volume_hides_no_mount() {
     let Some(host) = Host::enter(&image_volume_hides_no_mount) else { return };
     let cases = [

@@ -11,7 +11,7 @@ use super::fixture::{Fixture, table};
 use crate::cli_support::assert_success;
 
 #[test]
-#[ignore = "interop: needs nginx, openssl and curl"]
+#[ignore = "needs interop tools (nginx, openssl, curl)"]
 fn serves_each_node_only_its_bundle() {
     let fixture = Fixture::new();
     let port = free_port();

@@ -79,7 +79,7 @@ fn assert_denies_attacks(policy: &Policy, healthy: &Policy) {
 }
 
 #[test]
-#[ignore = "interop: needs OPA"]
+#[ignore = "needs interop tools (OPA)"]
 fn malicious_policies_fail_closed() {
     let healthy = Signer::new().policy(&node_data(), EngineKind::Rego);
     assert_denies_attacks(&load(None), &healthy);

@@ -34,7 +34,7 @@ fn verification_flags<'a>(pair: &'a KeyPair, scope: &'a str) -> Vec<&'a str> {
 }
 
 #[test]
-#[ignore = "interop: needs OPA"]
+#[ignore = "needs interop tools (OPA)"]
 fn opa_verifies_and_runs_our_bundles() {
     let program = process::find_opa();
     let data = node_data();
@@ -92,7 +92,7 @@ fn pack(files: &BTreeMap<String, Vec<u8>>) -> Vec<u8> {
 }
 
 #[test]
-#[ignore = "interop: needs OPA"]
+#[ignore = "needs interop tools (OPA)"]
 fn opa_inspects_our_bundles() {
     let program = process::find_opa();
     let dir = tempfile::tempdir().unwrap();
@@ -129,7 +129,7 @@ fn assert_decisions(policy: &Policy) {
 }
 
 #[test]
-#[ignore = "interop: needs OPA"]
+#[ignore = "needs interop tools (OPA)"]
 fn loads_bundles_signed_by_opa() {
     let program = process::find_opa();
     for pair in key_pairs() {

@@ -96,7 +96,7 @@ fn engines_match_decision_vectors() {
 }
 
 #[test]
-#[ignore = "interop: needs OPA"]
+#[ignore = "needs interop tools (OPA)"]
 fn opa_matches_decision_vectors() {
     let program = process::find_opa();
     for suite in load_suites() {
@@ -129,7 +129,7 @@ fn explained_rules(explanation: &Explanation, predicate: fn(&RuleEvaluation) -> 
 }
 
 #[test]
-#[ignore = "interop: needs OPA"]
+#[ignore = "needs interop tools (OPA)"]
 fn opa_agrees_with_explanations() {
     let program = process::find_opa();
     let mut explanations = 0;

@@ -16,7 +16,7 @@ fn wasm_checksum_matches_rego() {
 }
 
 #[test]
-#[ignore = "interop: needs OPA"]
+#[ignore = "needs interop tools (OPA)"]
 fn opa_reproduces_committed_wasm() {
     let program = process::find_opa();
     let compiled = budget::compile_to_wasm(&program, "authz.rego", REGO);

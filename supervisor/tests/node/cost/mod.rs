@@ -31,7 +31,7 @@ struct Cost {
 }
 
 #[test]
-#[ignore = "root: needs root and strace"]
+#[ignore = "needs root and interop tools (strace)"]
 fn mtls_request() {
     let node = start();
     let mut client = node.connect_https();
@@ -40,7 +40,7 @@ fn mtls_request() {
 }
 
 #[test]
-#[ignore = "root: needs root and strace"]
+#[ignore = "needs root and interop tools (strace)"]
 fn uncached_request() {
     let node = start();
     let mut client = node.connect_https();
@@ -50,7 +50,7 @@ fn uncached_request() {
 }
 
 #[test]
-#[ignore = "root: needs root and strace"]
+#[ignore = "needs root and interop tools (strace)"]
 fn grpc_call() {
     let node = start();
     node.guest(POD_A).serve(|link, _| {
@@ -79,7 +79,7 @@ fn grpc_call() {
 }
 
 #[test]
-#[ignore = "root: needs root and strace"]
+#[ignore = "needs root and interop tools (strace)"]
 fn egress_request() {
     let node = start();
     let _upstream = Upstream::http(&node.addr(80, 8080));

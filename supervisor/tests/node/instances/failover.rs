@@ -31,7 +31,7 @@ fn wait_for_status(node: &Node, expected: u16) {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn fails_over_when_app_is_unreachable() {
     if !enter_netns_with_loopback(&fails_over_when_app_is_unreachable) {
         return;
@@ -84,7 +84,7 @@ fn rejects_guest(node: &Node, port: u32) -> bool {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn fails_over_when_audit_log_fails() {
     if !enter_netns_with_loopback(&fails_over_when_audit_log_fails) {
         return;
@@ -154,7 +154,7 @@ fn fails_over_when_svid_expires() {
 }
 
 #[test]
-#[ignore = "interop: needs Vault"]
+#[ignore = "needs interop tools (Vault)"]
 fn defers_to_instance_with_credentials() {
     let mut vault = Vault::start();
     vault.put_secret("t/x/bearer", json!({"value": "store-value-of-x"}));

@@ -88,7 +88,7 @@ fn count_served_after_signals(signals: &[Signal]) -> usize {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn migrates_accept_queue_on_kill() {
     if !enter_netns_with_loopback(&migrates_accept_queue_on_kill) {
         return;

@@ -19,7 +19,7 @@ fn drop_packets(selector: &str) {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn partition_fails_requests_but_not_tunnels() {
     if !enter_netns_with_loopback(&partition_fails_requests_but_not_tunnels) {
         return;

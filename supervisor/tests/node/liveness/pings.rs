@@ -108,7 +108,7 @@ fn keeps_quiet_call_to_workload() {
 }
 
 #[test]
-#[ignore = "interop: needs the Go clients"]
+#[ignore = "needs interop tools (the Go clients)"]
 fn grpc_go_accepts_pings_during_quiet_streams() {
     let node = Node::start_with(NodeOptions { workers: 1, ..options() });
     let _server = GrpcApp::start(&go_clients(), &node.addr(80, 8082));

@@ -33,7 +33,7 @@ fn socks_connect_v6(node: &Node, address: &str) -> Option<u8> {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn denies_embedded_forbidden_addresses() {
     if !enter_netns_with_loopback(&denies_embedded_forbidden_addresses) {
         return;
@@ -68,7 +68,7 @@ fn denies_embedded_forbidden_addresses() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn normalizes_granted_ipv6_literal() {
     if !enter_netns_with_loopback(&normalizes_granted_ipv6_literal) {
         return;
@@ -120,7 +120,7 @@ fn normalizes_granted_ipv6_literal() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn ipv6_only_name_needs_ipv6_source() {
     if !enter_netns_with_loopback(&ipv6_only_name_needs_ipv6_source) {
         return;

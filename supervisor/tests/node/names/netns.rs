@@ -12,7 +12,7 @@ use serde_json::json;
 use super::support::{assert_accepted, connect, get, is_egress_request, options, start_dns, start_echo};
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn denies_node_local_addresses() {
     if !enter_netns_with_loopback(&denies_node_local_addresses) {
         return;
@@ -57,7 +57,7 @@ fn denies_node_local_addresses() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn checks_route_only_for_dial_candidates() {
     if !enter_netns_with_loopback(&checks_route_only_for_dial_candidates) {
         return;
@@ -85,7 +85,7 @@ fn checks_route_only_for_dial_candidates() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn ipv6_neighbour_is_private() {
     if !enter_netns_with_loopback(&ipv6_neighbour_is_private) {
         return;
@@ -139,7 +139,7 @@ pub(crate) fn dual_stack_node(hosts: &[(&str, &str)], extra_rules: &str) -> Node
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn dual_stack_egress_prefers_ipv6() {
     if !enter_netns_with_loopback(&dual_stack_egress_prefers_ipv6) {
         return;
@@ -191,7 +191,7 @@ fn dual_stack_egress_prefers_ipv6() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn requeries_family_that_timed_out() {
     if !enter_netns_with_loopback(&requeries_family_that_timed_out) {
         return;
@@ -218,7 +218,7 @@ fn requeries_family_that_timed_out() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn dual_stack_ingress_on_both_families() {
     if !enter_netns_with_loopback(&dual_stack_ingress_on_both_families) {
         return;

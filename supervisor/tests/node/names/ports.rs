@@ -22,7 +22,7 @@ const DESTINATIONS: usize = 10;
 const NOFILE_LIMIT: usize = 5_000;
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn reports_ephemeral_port_exhaustion() {
     if !enter_netns_with_loopback(&reports_ephemeral_port_exhaustion) {
         return;
@@ -69,7 +69,7 @@ fn ports_in_use(from: &str) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn reuses_ports_across_destinations() {
     if !enter_netns_with(&reuses_ports_across_destinations, &format!("ulimit -n {NOFILE_LIMIT}")) {
         return;

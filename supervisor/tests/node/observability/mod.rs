@@ -33,7 +33,7 @@ fn every_alert_has_runbook_entry_and_test() {
 }
 
 #[test]
-#[ignore = "interop: needs promtool"]
+#[ignore = "needs interop tools (promtool)"]
 fn alert_rules_pass_promtool() {
     for args in [["check", "config", "prometheus.yml"], ["test", "rules", "alerts.test.yml"]] {
         let mut promtool = Command::new(installed("promtool"));
@@ -43,7 +43,7 @@ fn alert_rules_pass_promtool() {
 }
 
 #[test]
-#[ignore = "interop: needs Prometheus"]
+#[ignore = "needs interop tools (Prometheus)"]
 fn queries_have_data_and_alerts_fire() {
     let mut stack = Stack::start();
     send_allowed_traffic(&stack.node);

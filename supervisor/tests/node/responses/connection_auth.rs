@@ -180,7 +180,7 @@ fn relay(mut tcp: &TcpStream, mut link: GuestStream) {
 }
 
 #[test]
-#[ignore = "interop: needs curl"]
+#[ignore = "needs interop tools (curl)"]
 fn curl_logs_in_with_ntlm() {
     let node = start(NodeOptions::default());
     let link = node.connect_proxy(POD_X);

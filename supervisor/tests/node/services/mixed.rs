@@ -163,7 +163,7 @@ fn range_never_reaches_workload() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn balances_across_both_kinds() {
     if !enter_netns_with_loopback(&balances_across_both_kinds) {
         return;
@@ -184,7 +184,7 @@ fn balances_across_both_kinds() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn failed_handshake_sends_no_plaintext() {
     if !enter_netns_with_loopback(&failed_handshake_sends_no_plaintext) {
         return;

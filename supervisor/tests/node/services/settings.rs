@@ -171,7 +171,7 @@ fn ceiling_applies_to_resolved_address() {
 }
 
 #[test]
-#[ignore = "userns: needs user namespaces"]
+#[ignore = "needs user namespaces"]
 fn own_service_cannot_exceed_ceiling() {
     if !enter_netns_with_loopback(&own_service_cannot_exceed_ceiling) {
         return;

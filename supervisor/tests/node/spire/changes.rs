@@ -9,7 +9,7 @@ use super::support::{
 };
 
 #[test]
-#[ignore = "interop: needs SPIRE"]
+#[ignore = "needs SPIRE"]
 fn deleted_entry_stops_only_its_workload() {
     let (spire, node) = start_with_spire(LONG_TTL);
     let x = spire.client_config("/t/t/w/x");
@@ -34,7 +34,7 @@ fn deleted_entry_stops_only_its_workload() {
 }
 
 #[test]
-#[ignore = "interop: needs SPIRE"]
+#[ignore = "needs SPIRE"]
 fn tracks_federation_changes() {
     let partner = Spire::start_server_only("partner.test");
     let spire = start_spire(LONG_TTL);
@@ -63,7 +63,7 @@ fn tracks_federation_changes() {
 }
 
 #[test]
-#[ignore = "interop: needs SPIRE"]
+#[ignore = "needs SPIRE"]
 fn verifies_jwt_svid_with_agent_keys() {
     let spire = start_spire(LONG_TTL);
     let jwt_rule = "

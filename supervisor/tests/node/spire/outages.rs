@@ -11,7 +11,7 @@ use super::support::{LONG_TTL, SHORT_TTL, call, connect, get_status, start_with_
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[test]
-#[ignore = "interop: needs SPIRE"]
+#[ignore = "needs SPIRE"]
 fn keeps_connections_across_agent_restart() {
     let (mut spire, node) = start_with_spire(LONG_TTL);
     let x = spire.client_config("/t/t/w/x");
@@ -34,7 +34,7 @@ fn keeps_connections_across_agent_restart() {
 }
 
 #[test]
-#[ignore = "interop: needs SPIRE"]
+#[ignore = "needs SPIRE"]
 fn recovers_after_svid_expires_in_outage() {
     let (mut spire, node) = start_with_spire(SHORT_TTL);
     let x = spire.client_config("/t/t/w/x");

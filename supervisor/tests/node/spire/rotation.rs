@@ -35,7 +35,7 @@ struct LoadState<'a> {
 }
 
 #[test]
-#[ignore = "interop: needs SPIRE"]
+#[ignore = "needs SPIRE"]
 fn rotates_under_load_without_failures() {
     let (spire, node) = start_with_spire(SHORT_TTL);
     let load = LoadState {

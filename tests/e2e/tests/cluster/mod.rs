@@ -24,7 +24,7 @@ const URLS: [&str; 3] = ["http://api.t.nova:8080/", GRPC_URL, "tcp://api.t.nova:
 
 /// The lost node's addresses stay listed, so the supervisor must detect the loss by itself.
 #[test]
-#[ignore = "interop: needs the Go clients"]
+#[ignore = "needs interop tools (the Go clients)"]
 fn recovers_from_vanished_node() {
     if !enter_unprivileged_host(&recovers_from_vanished_node) {
         return;
@@ -58,7 +58,7 @@ fn recovers_from_vanished_node() {
 }
 
 #[test]
-#[ignore = "interop: needs the Go clients"]
+#[ignore = "needs interop tools (the Go clients)"]
 fn avoids_dead_replica() {
     if !enter_unprivileged_host(&avoids_dead_replica) {
         return;
@@ -87,7 +87,7 @@ fn avoids_dead_replica() {
 }
 
 #[test]
-#[ignore = "interop: needs the Go clients"]
+#[ignore = "needs interop tools (the Go clients)"]
 fn skips_bad_addresses() {
     if !enter_unprivileged_host(&skips_bad_addresses) {
         return;
@@ -121,7 +121,7 @@ fn skips_bad_addresses() {
 }
 
 #[test]
-#[ignore = "interop: needs the Go clients"]
+#[ignore = "needs interop tools (the Go clients)"]
 fn tolerates_expired_deadlines() {
     if !enter_unprivileged_host(&tolerates_expired_deadlines) {
         return;
@@ -142,7 +142,7 @@ fn tolerates_expired_deadlines() {
 }
 
 #[test]
-#[ignore = "interop: needs the Go clients"]
+#[ignore = "needs interop tools (the Go clients)"]
 fn pools_survive_publication() {
     if !enter_unprivileged_host(&pools_survive_publication) {
         return;
@@ -179,7 +179,7 @@ fn pools_survive_publication() {
 }
 
 #[test]
-#[ignore = "interop: needs the Go clients"]
+#[ignore = "needs interop tools (the Go clients)"]
 fn reports_denial_by_callee() {
     if !enter_unprivileged_host(&reports_denial_by_callee) {
         return;

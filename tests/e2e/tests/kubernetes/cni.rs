@@ -27,7 +27,7 @@ const CASES: [(&str, Case); 5] = [
 ];
 
 #[test]
-#[ignore = "kubernetes: needs root, kubelet and containerd"]
+#[ignore = "needs root and Kubernetes"]
 fn pods_with_nova_cni() -> anyhow::Result<()> {
     let sysctls = read_sysctls();
     let mut node = start()?;

@@ -42,7 +42,7 @@ impl Mirror {
 }
 
 #[test]
-#[ignore = "interop: needs GnuPG and dpkg"]
+#[ignore = "needs interop tools (GnuPG, dpkg)"]
 fn follows_newest_kernel() {
     let mirror = Mirror::new();
     assert_eq!(mirror.download().unwrap(), "6.12.1000");
@@ -55,7 +55,7 @@ fn follows_newest_kernel() {
 }
 
 #[test]
-#[ignore = "interop: needs GnuPG and dpkg"]
+#[ignore = "needs interop tools (GnuPG, dpkg)"]
 fn rejects_tampered_mirror() {
     for (attack, expected) in [
         ("sign security attacker", "not signed by Debian's key"),
@@ -76,7 +76,7 @@ fn rejects_tampered_mirror() {
 }
 
 #[test]
-#[ignore = "interop: needs GnuPG and dpkg"]
+#[ignore = "needs interop tools (GnuPG, dpkg)"]
 fn names_each_failed_mirror() {
     let mirror = Mirror::new();
     mirror.run("rm -r dists/security");

@@ -87,7 +87,7 @@ mod tests {
     const USERS: [u32; 2] = [64_301, 64_302];
 
     #[test]
-    #[ignore = "root: needs root"]
+    #[ignore = "needs root"]
     fn transfers_dir_only_after_reclaim() {
         assert_eq!(agent_uid(), 0, "this test needs root");
         let dir = tempfile::tempdir().unwrap();

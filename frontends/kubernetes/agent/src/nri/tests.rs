@@ -86,7 +86,7 @@ impl Vm {
 }
 
 #[test]
-#[ignore = "microvm: needs root and QEMU"]
+#[ignore = "needs root and QEMU"]
 fn kata_guest_ends_with_nova_init() {
     if !enter_own_host(&kata_guest_ends_with_nova_init) {
         return;
@@ -105,7 +105,7 @@ fn kata_guest_ends_with_nova_init() {
 }
 
 #[test]
-#[ignore = "microvm: needs root and QEMU"]
+#[ignore = "needs root and QEMU"]
 fn microvm_serves_as_kata_pod() {
     if !enter_own_host(&microvm_serves_as_kata_pod) {
         return;

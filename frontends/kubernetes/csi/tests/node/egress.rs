@@ -12,7 +12,7 @@ use super::fixture::TestNode;
 use crate::broker::broker_request;
 
 #[test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 fn never_dials_egress_socket_in_full_dir() {
     let node = TestNode::with_mounts();
     let provisioner = VolumeProvisioner { root: node.path("pods"), size: 1 << 20, inodes: 16 };

@@ -8,7 +8,7 @@ use tonic::Code;
 use super::fixture::{FS_GROUP, POD_A, TestNode};
 
 #[tokio::test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 async fn rejects_invalid_volume_with_remedy() {
     let node = TestNode::with_mounts();
     let mut driver = node.node_client().await;
@@ -29,7 +29,7 @@ async fn rejects_invalid_volume_with_remedy() {
 }
 
 #[tokio::test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 async fn warns_without_mount_propagation() {
     let mut node = TestNode::with_mounts();
     assert_eq!(node.log().matches("mountPropagation: Bidirectional").count(), 2, "{}", node.log());

@@ -34,7 +34,7 @@ fn mount_foreign(fs_type: &str, path: &Path) {
 }
 
 #[tokio::test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 async fn mounts_bounded_nosymfollow_tmpfs() {
     let node = TestNode::with_mounts();
     let dir = node.pod_dir(POD_A);
@@ -70,7 +70,7 @@ async fn mounts_bounded_nosymfollow_tmpfs() {
 }
 
 #[tokio::test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 async fn blocks_devices_exec_and_hard_links() {
     let node = TestNode::with_mounts();
     node.node_client().await.node_publish_volume(node.publish_request(POD_A, "uds", FS_GROUP)).await.unwrap();
@@ -90,7 +90,7 @@ async fn blocks_devices_exec_and_hard_links() {
 }
 
 #[tokio::test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 async fn full_volume_affects_no_socket() {
     let node = TestNode::with_mounts();
     let mut driver = node.node_client().await;
@@ -112,7 +112,7 @@ async fn full_volume_affects_no_socket() {
 }
 
 #[tokio::test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 async fn publish_and_unpublish_are_idempotent() {
     let mut node = TestNode::with_mounts();
     let mut driver = node.node_client().await;
@@ -145,7 +145,7 @@ async fn publish_and_unpublish_are_idempotent() {
 }
 
 #[tokio::test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 async fn unpublishes_busy_or_lost_volume() {
     let node = TestNode::with_mounts();
     let mut driver = node.node_client().await;
@@ -174,7 +174,7 @@ async fn unpublishes_busy_or_lost_volume() {
 }
 
 #[tokio::test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 async fn never_uses_foreign_mounts() {
     let node = TestNode::with_mounts();
     let mut driver = node.node_client().await;
@@ -196,7 +196,7 @@ async fn never_uses_foreign_mounts() {
 }
 
 #[tokio::test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 async fn rejects_second_volume() {
     let node = TestNode::with_mounts();
     let mut driver = node.node_client().await;
@@ -211,7 +211,7 @@ async fn rejects_second_volume() {
 }
 
 #[tokio::test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 async fn concurrent_calls_leak_no_mounts() {
     let node = TestNode::with_mounts();
     let mut driver = node.node_client().await;
@@ -242,7 +242,7 @@ async fn concurrent_calls_leak_no_mounts() {
 }
 
 #[tokio::test]
-#[ignore = "root: needs root"]
+#[ignore = "needs root"]
 async fn provisioner_is_idempotent() {
     let node = TestNode::with_mounts();
     let provisioner = VolumeProvisioner { root: node.path("pods"), size: 1 << 20, inodes: 16 };

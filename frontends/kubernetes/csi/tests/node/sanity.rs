@@ -7,7 +7,7 @@ use nova_testkit::programs::installed;
 use super::fixture::TestNode;
 
 #[test]
-#[ignore = "interop: needs csi-sanity"]
+#[ignore = "needs interop tools (csi-sanity)"]
 fn passes_csi_sanity() {
     let sanity = installed("csi-sanity");
     let node = TestNode::start();

@@ -22,7 +22,7 @@ use crate::common::{Host, Output, TIMEOUT};
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compat");
 
 #[test]
-#[ignore = "nova: needs root, QEMU, crun and docker-registry"]
+#[ignore = "needs root and nova tools"]
 fn busybox() {
     let Some(host) = Host::enter(&busybox) else { return };
     compare(&host, &oci::busybox(), Options { nova: "--allow api.example.com", ..Options::default() }, |runtime| {

@@ -19,7 +19,7 @@ fn fill_disk(host: &Host) {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn full_disk_omits_large_files() {
     let Some(host) = Host::enter(&full_disk_omits_large_files).map(Host::rootless) else { return };
     work_on_small_disk(
@@ -47,7 +47,7 @@ fn full_disk_omits_large_files() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn full_disk_omits_large_commits() {
     let Some(host) = Host::enter(&full_disk_omits_large_commits).map(Host::rootless) else { return };
     work_on_small_disk(&host, "echo work > b; head -c 15000000 /dev/urandom > core; git add .; git commit -m third");
@@ -60,7 +60,7 @@ fn full_disk_omits_large_commits() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn full_disk_keeps_merged_files() {
     let Some(host) = Host::enter(&full_disk_keeps_merged_files).map(Host::rootless) else { return };
     work_on_small_disk(&host, "head -c 8000000 /dev/urandom > data");

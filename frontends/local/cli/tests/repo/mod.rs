@@ -35,7 +35,7 @@ fn exec(host: &Host, script: &str) -> String {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn copies_and_fetches_work() {
     let Some(host) = Host::enter(&copies_and_fetches_work).map(Host::rootless) else { return };
     check_round_trip(&host);
@@ -94,7 +94,7 @@ fn check_round_trip(host: &Host) {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn auto_removal_keeps_unfetched_work() {
     let Some(host) = Host::enter(&auto_removal_keeps_unfetched_work).map(Host::rootless) else { return };
     set_up(&host);
@@ -114,7 +114,7 @@ fn auto_removal_keeps_unfetched_work() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn contains_hostile_repository() {
     let Some(host) = Host::enter(&contains_hostile_repository) else { return };
     let image = set_up(&host);
@@ -217,7 +217,7 @@ fn fetches_after_vm_crash() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn merges_successive_fetches() {
     let Some(host) = Host::enter(&merges_successive_fetches).map(Host::rootless) else { return };
     let image = set_up(&host);
@@ -243,7 +243,7 @@ fn merges_successive_fetches() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn fetches_type_changes() {
     let Some(host) = Host::enter(&fetches_type_changes) else { return };
     let image = set_up(&host);
@@ -259,7 +259,7 @@ fn fetches_type_changes() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn names_files_that_git_skips() {
     let Some(host) = Host::enter(&names_files_that_git_skips).map(Host::rootless) else { return };
     let image = set_up(&host);
@@ -274,7 +274,7 @@ fn names_files_that_git_skips() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn fetches_after_base_is_pruned() {
     let Some(host) = Host::enter(&fetches_after_base_is_pruned).map(Host::rootless) else { return };
     let image = set_up(&host);

@@ -4,7 +4,7 @@ use super::{CONTAINER, exec, install_newest_git, set_up};
 use crate::common::{Host, sh};
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn refuses_planted_git_links() {
     let Some(host) = Host::enter(&refuses_planted_git_links).map(Host::rootless) else { return };
     let image = set_up(&host);
@@ -47,14 +47,14 @@ fn refuses_planted_git_links() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn ignores_configured_programs() {
     let Some(host) = Host::enter(&ignores_configured_programs).map(Host::rootless) else { return };
     check_configured_programs(&host);
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn newest_git_ignores_configured_programs() {
     let Some(host) = Host::enter(&newest_git_ignores_configured_programs).map(Host::rootless) else { return };
     install_newest_git();
@@ -88,7 +88,7 @@ fn check_configured_programs(host: &Host) -> String {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn jails_every_repository_command() {
     let Some(host) = Host::enter(&jails_every_repository_command).map(Host::rootless) else { return };
     let image = set_up(&host);
@@ -109,7 +109,7 @@ fn jails_every_repository_command() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn applies_user_settings() {
     let Some(host) = Host::enter(&applies_user_settings).map(Host::rootless) else { return };
     let image = set_up(&host);

@@ -8,7 +8,7 @@ const FORGE: &str = "git read-tree -u --reset $1; echo typo >> b; git add b
                      git reset $(git commit-tree -p $1 -p $2 -m typo $(git write-tree))";
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn review_shows_undone_merge() {
     let Some(host) = Host::enter(&review_shows_undone_merge).map(Host::rootless) else { return };
     let image = set_up(&host);
@@ -24,7 +24,7 @@ fn review_shows_undone_merge() {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn several_merge_bases_need_patch() {
     let Some(host) = Host::enter(&several_merge_bases_need_patch).map(Host::rootless) else { return };
     let image = set_up(&host);
@@ -57,7 +57,7 @@ fn review_and_take(host: &Host, warning: &str) -> String {
 }
 
 #[test]
-#[ignore = "nova: needs root and the tools of nova"]
+#[ignore = "needs root and nova tools"]
 fn patch_continues_applied_one() {
     let Some(host) = Host::enter(&patch_continues_applied_one).map(Host::rootless) else { return };
     let image = set_up(&host);

@@ -85,7 +85,7 @@ fn assert_calls_were_decided(host: &Host) {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun and docker-py"]
+#[ignore = "needs root and nova tools"]
 fn serves_docker_py() {
     let Some(host) = Host::enter(&serves_docker_py).map(Host::rootless) else { return };
     install(&host, "docker-py", &busybox());
@@ -105,7 +105,7 @@ fn serves_docker_py_in_microvm() {
 }
 
 #[test]
-#[ignore = "nova: needs root, crun, docker-registry and docker-py"]
+#[ignore = "needs root and nova tools"]
 fn requests_stay_within_ceiling() {
     let Some(host) = Host::enter(&requests_stay_within_ceiling).map(Host::rootless) else { return };
     install(&host, "docker-py", &busybox().layer(Layer::new().program("/usr/bin/curl")));
@@ -199,7 +199,7 @@ fn serves_builds_in_microvm() {
 }
 
 #[test]
-#[ignore = "nova: needs root, QEMU and docker-py"]
+#[ignore = "needs root and nova tools"]
 fn nesting_needs_label() {
     let Some(host) = Host::enter(&nesting_needs_label).map(Host::rootless) else { return };
     install(&host, "docker-py", &busybox());

@@ -11,7 +11,7 @@ const PODS: &str = "/api/v1/namespaces/shop/pods";
 const REQUIRED_PLUGINS: &str = "required-plugins.noderesource.dev/pod";
 
 #[test]
-#[ignore = "kubernetes: needs root and the API server"]
+#[ignore = "needs root and Kubernetes"]
 fn chart_fails_closed() -> anyhow::Result<()> {
     let cluster = Cluster::api_server(&Artifacts::from_env()?)?;
     cluster.helm(&format!("lint --strict --kube-version=1.30.0 {CHART} {VALUES}"))?;

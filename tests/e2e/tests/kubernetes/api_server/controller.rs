@@ -21,7 +21,7 @@ struct Fixture {
 }
 
 #[test]
-#[ignore = "kubernetes: needs root and the API server"]
+#[ignore = "needs root and Kubernetes"]
 fn controller_publishes_policies() -> anyhow::Result<()> {
     let stage = Artifacts::from_env()?;
     let fixture = Fixture { cluster: Cluster::api_server(&stage)?, stage };

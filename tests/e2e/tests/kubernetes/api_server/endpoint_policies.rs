@@ -16,7 +16,7 @@ items:
 ";
 
 #[test]
-#[ignore = "kubernetes: needs root and the API server"]
+#[ignore = "needs root and Kubernetes"]
 fn controller_publishes_sockets() -> anyhow::Result<()> {
     let cluster = Cluster::api_server(&Artifacts::from_env()?)?;
     cluster.install_chart("")?;

@@ -10,7 +10,7 @@ use super::chart::refused;
 const NEEDS_ADMIN: &str = "requires permission to update the RuntimeClass";
 
 #[test]
-#[ignore = "kubernetes: needs root and the API server"]
+#[ignore = "needs root and Kubernetes"]
 fn labels_enrol_namespace() -> anyhow::Result<()> {
     let cluster = Cluster::api_server(&Artifacts::from_env()?)?;
     cluster.install_chart("--set runc.enabled=true")?;

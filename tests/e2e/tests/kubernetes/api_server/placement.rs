@@ -10,7 +10,7 @@ use super::chart::refused;
 const LABEL: &str = "node-restriction.kubernetes.io/pool";
 
 #[test]
-#[ignore = "kubernetes: needs root and the API server"]
+#[ignore = "needs root and Kubernetes"]
 fn node_cannot_attract_controller() -> anyhow::Result<()> {
     let stage = Artifacts::from_env()?;
     let cluster = Cluster::api_server(&stage)?;

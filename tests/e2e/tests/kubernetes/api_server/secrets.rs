@@ -15,7 +15,7 @@ const VALUES: &str = "--set runc.enabled=true,identity.lifetime=10m --set-file v
 
 /// `shop/web` runs on `node-1`, and `bank/web` on `node-2`.
 #[test]
-#[ignore = "kubernetes: needs root, the API server and Vault"]
+#[ignore = "needs root and Kubernetes"]
 fn secrets_reach_only_their_nodes() -> anyhow::Result<()> {
     let cluster = Cluster::api_server(&Artifacts::from_env()?)?;
     start_vault(&cluster)?;

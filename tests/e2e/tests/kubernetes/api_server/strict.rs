@@ -15,7 +15,7 @@ const IMAGE: &str = "app@sha256:111111111111111111111111111111111111111111111111
 const LISTS: [&str; 3] = ["containers", "initContainers", "ephemeralContainers"];
 
 #[test]
-#[ignore = "kubernetes: needs root and the API server"]
+#[ignore = "needs root and Kubernetes"]
 fn strict_namespace_rejects_weaker_pods() -> anyhow::Result<()> {
     let cluster = Cluster::api_server(&Artifacts::from_env()?)?;
     cluster.install_chart(VALUES)?;

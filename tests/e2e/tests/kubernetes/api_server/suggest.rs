@@ -7,7 +7,7 @@ use nova_engine::input::Input;
 use serde_json::{Value, json};
 
 #[test]
-#[ignore = "kubernetes: needs root and the API server"]
+#[ignore = "needs root and Kubernetes"]
 fn suggested_policy_is_accepted() -> anyhow::Result<()> {
     let artifacts = Artifacts::from_env()?;
     let cluster = Cluster::api_server(&artifacts)?;

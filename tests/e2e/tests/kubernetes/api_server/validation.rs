@@ -10,7 +10,7 @@ use super::chart::refused;
 const RECORD: &str = "nova.io/audit-record";
 
 #[test]
-#[ignore = "kubernetes: needs root and the API server"]
+#[ignore = "needs root and Kubernetes"]
 fn admission_rejects_typos_and_forgeries() -> anyhow::Result<()> {
     let cluster = Cluster::api_server(&Artifacts::from_env()?)?;
     cluster.install_chart("--set runc.enabled=true")?;

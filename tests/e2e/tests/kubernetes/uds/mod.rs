@@ -51,7 +51,7 @@ const CASES: [(&str, Case); 10] = [
 ];
 
 #[test]
-#[ignore = "kubernetes: needs root, kubelet and containerd"]
+#[ignore = "needs root and Kubernetes"]
 fn delivery_on_kubelet() -> anyhow::Result<()> {
     let stage = Artifacts::from_env()?;
     let mut fixture = start(&stage)?;
