@@ -7,6 +7,7 @@
 //! - [`upgrade`]: upgrades a node under load.
 //! - [`chaos`]: fault injection.
 //! - [`node_vm`]: a node inside a VM, whose guests use real vsock CIDs.
+//! - [`vm_checks`]: reports from inside a test VM.
 //! - [`bench`](mod@bench): compares the supervisor with other proxies.
 //! - [`kubernetes`]: a real Kubernetes node, for testing components that the kubelet calls.
 
@@ -19,3 +20,4 @@ pub mod node_vm;
 pub mod ovs;
 pub mod scenarios;
 pub mod upgrade;
+pub mod vm_checks;

@@ -14,7 +14,7 @@ use nova_e2e::lab::artifacts::Artifacts;
 use nova_images::cpio::Archive;
 use nova_images::{ImageSpec, Machine, add_program};
 
-use crate::machine::vm;
+use crate::machine::vm::{self, Vm};
 
 /// Limit on QEMU's run time. A run takes about 20 s on a loaded machine.
 const RUN_TIMEOUT: Duration = Duration::from_secs(300);
@@ -57,11 +57,15 @@ fn guest_link_in_vm() -> anyhow::Result<()> {
     let initrd = dir.path().join("initrd.cpio");
     build_image(&stage, &initrd);
 
-    // Under emulation, this machine type has no reference clock for TSC calibration.
-    let cmdline = "console=ttyS0 panic=-1 quiet tsc_early_khz=2600000 nova.vsock_check -- --config /nova/guest.json";
-    // The debug binaries must fit in memory twice: in the archive, and unpacked.
-    let console = vm::run(&stage, &initrd, &["-machine", "microvm", "-m", "768", "-append", cmdline], RUN_TIMEOUT)?;
-    vm::check_results(&console, CHECKS.iter().copied())
+    let vm = Vm {
+        initrd: &initrd,
+        // The debug binaries must fit in memory twice: in the archive, and unpacked.
+        qemu_args: &["-machine", "microvm", "-m", "768"],
+        // Under emulation, this machine type has no reference clock for TSC calibration.
+        kernel_parameters: "tsc_early_khz=2600000 -- --config /nova/guest.json",
+        timeout: RUN_TIMEOUT,
+    };
+    vm::run_checks(&stage, &vm, CHECKS.iter().copied())
 }
 
 /// Writes the node agent's microVM image, followed by an archive with the test binaries.

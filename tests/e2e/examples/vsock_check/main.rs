@@ -9,8 +9,7 @@
 //!   supervisor part                   == AF_VSOCK ==>  nova-relay, guest port 15080  -- TCP -->  app part
 //! ```
 //!
-//! Each check prints one JSON line to the console, `{"check":..,"ok":..,"detail":..,"ms":..}`, followed by a summary
-//! line. The `vsock` integration test boots the VM and parses this output.
+//! The `vsock` integration test boots the VM, and reads the results from its console.
 
 mod app;
 mod fixture;
@@ -22,13 +21,12 @@ mod to_guest;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
+use anyhow::bail;
+use nova_e2e::vm_checks;
 
 use self::fixture::{Fixture, HOST_PORT};
 use self::inbound::GuestAcceptor;
 
-/// Kernel command line parameter that must be present, so that the checks never open `AF_VSOCK` sockets on a real host.
-const OPT_IN_PARAM: &str = "nova.vsock_check";
 /// Timeout for one check, allowing for emulation on a loaded machine.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -45,10 +43,7 @@ fn main() -> ExitCode {
 
 /// Runs all checks and returns whether they passed.
 fn run() -> anyhow::Result<bool> {
-    let command_line = std::fs::read_to_string("/proc/cmdline").context("/proc/cmdline")?;
-    if !command_line.split_whitespace().any(|param| param == OPT_IN_PARAM) {
-        bail!("this runs only in the virtual machine that `cargo test -p nova-e2e --test vsock` boots");
-    }
+    vm_checks::require_test_vm()?;
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(run_all())
 }
 
@@ -60,7 +55,6 @@ async fn run_all() -> anyhow::Result<bool> {
     from_guest::checks(&mut report, &fixture, &mut acceptor).await;
     to_guest::checks(&mut report, &fixture, byte_counts).await;
     supervisor_process::checks(&mut report, &fixture).await;
-    println!("{}", serde_json::json!({"done": report.checks, "failed": report.failed}));
     Ok(report.failed == 0)
 }
 
@@ -70,7 +64,6 @@ type CheckResult = anyhow::Result<String>;
 /// Runs checks and prints each result as soon as it is known.
 #[derive(Default)]
 struct Reporter {
-    checks: usize,
     failed: usize,
 }
 
@@ -79,15 +72,8 @@ impl Reporter {
         let start = Instant::now();
         let outcome = tokio::time::timeout(CHECK_TIMEOUT, future).await;
         let outcome = outcome.unwrap_or_else(|_| bail!("timed out after {CHECK_TIMEOUT:?}"));
-        self.checks += 1;
+
         self.failed += usize::from(outcome.is_err());
-
-        let (ok, detail) = match outcome {
-            Ok(detail) => (true, detail),
-            Err(error) => (false, format!("{error:#}")),
-        };
-
-        let ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
-        println!("{}", serde_json::json!({"check": name, "ok": ok, "detail": detail, "ms": ms}));
+        vm_checks::report(name, outcome, start.elapsed());
     }
 }

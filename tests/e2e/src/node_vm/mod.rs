@@ -14,14 +14,9 @@ mod node;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use anyhow::{Context, bail};
-use serde_json::json;
+use self::node::VmNode;
+use crate::vm_checks;
 
-use node::VmNode;
-
-/// Kernel command line flag that marks the test VM. Without it nothing runs, so that a real host's `AF_VSOCK` is never
-/// used.
-pub const CMDLINE_FLAG: &str = "nova.node_vm";
 /// Directory of the host binaries in the VM image.
 pub const BIN_DIR: &str = "/nova";
 /// Directory of the guest binaries in the VM image.
@@ -50,21 +45,16 @@ pub fn check_names() -> impl Iterator<Item = &'static str> {
 /// # Errors
 /// Fails outside the test VM, or if the node does not start.
 pub fn run(args: &Args) -> anyhow::Result<()> {
-    let command_line = std::fs::read_to_string("/proc/cmdline").context("/proc/cmdline")?;
-    if !command_line.split_whitespace().any(|word| word == CMDLINE_FLAG) {
-        bail!("this runs only in the virtual machine that `cargo xtask test --all` boots");
-    }
+    vm_checks::require_test_vm()?;
 
     let mut node = VmNode::start(&args.run)?;
     for (name, run_check) in checks::CHECKS {
         let start = Instant::now();
         let outcome = run_check(&mut node);
-        let ok = outcome.is_ok();
-        let detail = outcome.unwrap_or_else(|error| format!("{error:#}"));
+        let has_failed = outcome.is_err();
 
-        // The reader looks for `check` as the first key.
-        println!("{}", json!({"check": name, "detail": detail, "ok": ok, "seconds": start.elapsed().as_secs_f64()}));
-        if !ok {
+        vm_checks::report(name, outcome, start.elapsed());
+        if has_failed {
             println!("{}", node.log_tails());
             break;
         }

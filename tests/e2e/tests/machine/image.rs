@@ -1,4 +1,4 @@
-//! Disk images of emulated Debian hosts that have the dependencies of nova's package.
+//! Cached images of Debian hosts that have the dependencies of nova's package.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,9 +8,9 @@ use nova_testkit::programs::try_run;
 use nova_testkit::{oci, workspace_root};
 
 /// Returns the directory that `script DIR PACKAGES` fills. It is built once for each version of the script and of the
-/// dependencies. `arch` is Debian's name for the architecture.
-pub(crate) fn build(name: &str, script: &Path, arch: &str) -> PathBuf {
-    let packages = dependencies(arch).join(",");
+/// dependencies. `depends` is a `Depends` field, and `arch` is Debian's name for the architecture.
+pub(crate) fn build(name: &str, script: &Path, depends: &str, arch: &str) -> PathBuf {
+    let packages = package_names(depends, arch).join(",");
     let inputs = fs::read_to_string(script).unwrap() + &packages;
     let cache = Path::new(env!("CARGO_TARGET_TMPDIR"));
     let image = cache.join(format!("{name}-{}", &oci::digest(inputs.as_bytes())[7..19]));
@@ -27,12 +27,14 @@ pub(crate) fn build(name: &str, script: &Path, arch: &str) -> PathBuf {
     image
 }
 
-/// Returns the packages that nova's Debian package for `arch` names as dependencies.
-fn dependencies(arch: &str) -> Vec<String> {
+/// Returns the `Depends` field of the package's manifest, for hosts that install nova without the package.
+pub(crate) fn declared_dependencies() -> String {
     let manifest = fs::read_to_string(workspace_root().join("deploy/debian/manifest.toml")).unwrap();
     let manifest: toml::Table = manifest.parse().unwrap();
-    let depends = manifest["package"]["metadata"]["deb"]["depends"].as_str().unwrap();
+    manifest["package"]["metadata"]["deb"]["depends"].as_str().unwrap().to_owned()
+}
 
+fn package_names(depends: &str, arch: &str) -> Vec<String> {
     let restriction = format!("[{arch}]");
     let entries = depends.split(',').filter(|entry| !entry.contains('[') || entry.contains(&restriction));
     let names = entries.filter_map(|entry| entry.split_whitespace().next());

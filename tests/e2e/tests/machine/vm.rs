@@ -6,28 +6,46 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use nova_e2e::lab::artifacts::Artifacts;
+use nova_e2e::vm_checks::{self, CheckReport, KERNEL_PARAMETER};
 use nova_testkit::programs::{KillOnDrop, server_command};
-use serde::Deserialize;
 
 use crate::scenario::check_all;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-#[derive(Deserialize)]
-struct CheckResult {
-    check: String,
-    ok: bool,
-    detail: String,
+/// The settings in which the test VMs differ.
+pub(crate) struct Vm<'a> {
+    pub(crate) initrd: &'a Path,
+    pub(crate) qemu_args: &'a [&'a str],
+    pub(crate) kernel_parameters: &'a str,
+    /// Limit on QEMU's run time, by the host's clock.
+    pub(crate) timeout: Duration,
 }
 
-/// Boots `initrd` with the additional QEMU `args`, waits for the VM to exit and returns its console output.
-pub(crate) fn run(stage: &Artifacts, initrd: &Path, args: &[&str], timeout: Duration) -> anyhow::Result<String> {
-    let (qemu, kernel) = stage.qemu.as_ref().zip(stage.kernel.as_ref()).context("run `cargo xtask test --ci`")?;
+/// Boots `vm`, and fails unless it reports a success for each of the checks in `names`.
+pub(crate) fn run_checks<'a>(
+    stage: &Artifacts,
+    vm: &Vm<'_>,
+    names: impl IntoIterator<Item = &'a str>,
+) -> anyhow::Result<()> {
+    let console = run(stage, vm)?;
+    let reports: Vec<CheckReport> = console.lines().filter_map(vm_checks::parse).collect();
+
+    check_all(names.into_iter().map(|name| (name, outcome(&reports, name))))
+}
+
+/// Waits for the VM to exit, and returns its console output.
+fn run(stage: &Artifacts, vm: &Vm<'_>) -> anyhow::Result<String> {
+    let Vm { initrd, qemu_args, kernel_parameters, timeout } = *vm;
+    let qemu = stage.qemu.as_ref().context("no QEMU; run `cargo xtask test --ci`")?;
+    let kernel = stage.kernel.as_ref().context("no guest kernel; run `cargo xtask test --ci`")?;
+
     let serial = initrd.with_file_name("serial.log");
     let mut command = server_command(qemu);
     command.args(["-no-user-config", "-nodefaults", "-display", "none", "-no-reboot", "-nic", "none"]);
     command.args(["-accel", "tcg", "-cpu", "max", "-smp", "1", "-serial", &format!("file:{}", serial.display())]);
-    command.arg("-kernel").arg(kernel).arg("-initrd").arg(initrd).args(args).stdin(Stdio::null());
+    command.arg("-kernel").arg(kernel).arg("-initrd").arg(initrd).args(qemu_args).stdin(Stdio::null());
+    command.arg("-append").arg(format!("console=ttyS0 panic=-1 quiet {KERNEL_PARAMETER} {kernel_parameters}"));
 
     let start = Instant::now();
     let mut qemu = KillOnDrop(command.spawn().context("failed to start QEMU")?);
@@ -41,15 +59,7 @@ pub(crate) fn run(stage: &Artifacts, initrd: &Path, args: &[&str], timeout: Dura
     Ok(console)
 }
 
-/// Fails unless `console` reports a success for each of `names`.
-pub(crate) fn check_results<'a>(console: &str, names: impl IntoIterator<Item = &'a str>) -> anyhow::Result<()> {
-    // Other processes also write to the console, so a check's JSON object ends its line but may not start it.
-    let parse = |line: &str| serde_json::from_str(line.get(line.find("{\"check\":")?..)?).ok();
-    let results: Vec<CheckResult> = console.lines().filter_map(parse).collect();
-    let check = |name| {
-        let result = results.iter().find(|result| result.check == name).context("did not run")?;
-        ensure!(result.ok, "{}", result.detail);
-        Ok(())
-    };
-    check_all(names.into_iter().map(|name| (name, check(name))))
+fn outcome(reports: &[CheckReport], name: &str) -> anyhow::Result<()> {
+    let report = reports.iter().find(|report| report.name == name).context("did not run")?;
+    report.outcome.clone().map(drop).map_err(anyhow::Error::msg)
 }

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use nova_e2e::lab::artifacts::Artifacts;
-use nova_e2e::node_vm::{CMDLINE_FLAG, check_names};
+use nova_e2e::node_vm::check_names;
 
-use crate::machine::vm;
+use crate::machine::vm::{self, Vm};
 
 /// Limit on QEMU's run time, by the host's clock. A run takes about 11 minutes on an idle core.
 const RUN_TIMEOUT: Duration = Duration::from_secs(2700);
@@ -30,10 +30,14 @@ fn guests_on_kernel_vsock() -> anyhow::Result<()> {
     let initrd = dir.path().join("initrd.cpio");
     image::build(&stage, dir.path(), &initrd).context("failed to build the VM image")?;
 
-    // On a loaded host the kernel's timer check would time out and panic.
-    let cmdline = format!("console=ttyS0 panic=-1 quiet no_timer_check mitigations=off {CMDLINE_FLAG}");
-    // The VM's clock advances 1 ns per instruction and skips idle time, which needs a single vCPU. On a real-time
-    // clock, a slow host makes the nested guests many times slower, and they miss the supervisor's deadlines.
-    let args = ["-machine", "q35", "-m", "3072", "-icount", "shift=0,sleep=off", "-append", &cmdline];
-    vm::check_results(&vm::run(&stage, &initrd, &args, RUN_TIMEOUT)?, check_names())
+    let vm = Vm {
+        initrd: &initrd,
+        // The VM's clock advances 1 ns per instruction and skips idle time, which needs a single vCPU. On a real-time
+        // clock, a slow host makes the nested guests many times slower, and they miss the supervisor's deadlines.
+        qemu_args: &["-machine", "q35", "-m", "3072", "-icount", "shift=0,sleep=off"],
+        // On a loaded host the kernel's timer check would time out and panic.
+        kernel_parameters: "no_timer_check mitigations=off",
+        timeout: RUN_TIMEOUT,
+    };
+    vm::run_checks(&stage, &vm, check_names())
 }

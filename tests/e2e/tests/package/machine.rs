@@ -4,10 +4,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use nova_testkit::oci::digest;
 use nova_testkit::programs::{combined_output, try_run};
 use nova_testkit::{wait_for, workspace_root};
 use tempfile::TempDir;
+
+use crate::machine::image;
 
 /// Shell functions for the scripts.
 const PRELUDE: &str = r#"
@@ -94,19 +95,8 @@ impl Drop for Machine {
 /// Returns a minimal Debian tree with an init system and the dependencies of `package`. It is built once.
 fn debian_tree(package: &Path) -> PathBuf {
     let depends = try_run(Command::new("dpkg-deb").arg("--field").arg(package).arg("Depends")).unwrap();
-    let names: Vec<_> = depends.split(',').filter_map(|entry| entry.split_whitespace().next()).collect();
-    let include = format!("--include=systemd-sysv,dbus,{}", names.join(","));
-    let tree = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("debian-{}", &digest(include.as_bytes())[7..19]));
-    let lock = fs::File::create(tree.with_extension("lock")).unwrap();
-    lock.lock().unwrap();
+    let arch = try_run(Command::new("dpkg-deb").arg("--field").arg(package).arg("Architecture")).unwrap();
+    let script = workspace_root().join("tests/e2e/tests/package/image.sh");
 
-    if !tree.exists() {
-        let partial = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        let mut mmdebstrap = Command::new("mmdebstrap");
-        mmdebstrap.args(["--variant=apt", "--dpkgopt=force-unsafe-io", &include, "bookworm"]);
-        try_run(mmdebstrap.arg(partial.path().join("tree"))).unwrap();
-        fs::rename(partial.path().join("tree"), &tree).unwrap();
-    }
-
-    tree
+    image::build("debian", &script, &depends, arch.trim()).join("tree")
 }

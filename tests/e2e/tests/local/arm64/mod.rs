@@ -8,10 +8,9 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Command, Stdio};
 
-use nova_testkit::programs::try_run;
 use nova_testkit::workspace_root;
 
-use crate::machine::image;
+use crate::machine::{image, share_installation};
 
 /// Limits the host's run time, so that the test can print the console of a host that hangs.
 const TIMEOUT: &str = "40m";
@@ -21,15 +20,13 @@ const TIMEOUT: &str = "40m";
 fn runs_containers_and_microvm() {
     let installation = std::env::var_os("NOVA_ARM64_INSTALLATION").expect("run `cargo xtask test --group arm64`");
     let scripts = workspace_root().join("tests/e2e/tests/local/arm64");
-    let image = image::build("arm64-host", &scripts.join("image.sh"), "arm64");
+    let image = image::build("arm64-host", &scripts.join("image.sh"), &image::declared_dependencies(), "arm64");
 
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let share = dir.path();
-    try_run(Command::new("tar").arg("-cf").arg(share.join("nova.tar")).arg("-C").arg(installation).arg(".")).unwrap();
     fs::copy(scripts.join("steps.sh"), share.join("steps.sh")).unwrap();
-    for path in [share, &share.join("steps.sh")] {
-        fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
-    }
+    fs::set_permissions(share.join("steps.sh"), Permissions::from_mode(0o755)).unwrap();
+    share_installation(installation.as_ref(), share);
 
     let mut boot = Command::new("timeout");
     boot.args(["--foreground", TIMEOUT]).arg(scripts.join("boot.sh")).arg(image).arg(share);

@@ -12,7 +12,7 @@ use nova_testkit::programs::{log_tail, try_run};
 use nova_testkit::{free_port, oci, wait_until_within, workspace_root};
 use tempfile::TempDir;
 
-use crate::machine::image;
+use crate::machine::{image, share_installation};
 
 /// Sized for emulation on a busy machine.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(1200);
@@ -99,13 +99,11 @@ impl Machine {
         fs::copy(workspace_root().join("xtask/src/apparmor/exempt.sh"), share.join("exempt.sh")).unwrap();
 
         let installation = std::env::var_os("NOVA_INSTALLATION").expect("run `cargo xtask test --group kvm`");
-        try_run(Command::new("tar").arg("-cf").arg(share.join("nova.tar")).arg("-C").arg(installation).arg("."))
-            .unwrap();
-        try_run(Command::new("chmod").args(["-R", "a+rX"]).arg(share)).unwrap();
+        share_installation(installation.as_ref(), &share);
     }
 
     fn boot(&mut self) {
-        let image = image::build("kvm-host", &script("image.sh"), "amd64");
+        let image = image::build("kvm-host", &script("image.sh"), &image::declared_dependencies(), "amd64");
         let port = free_port();
         let config = format!(
             "HostName 127.0.0.1\nPort {port}\nIdentityFile \"{}/key\"\nIdentitiesOnly yes\nBatchMode yes\n\
