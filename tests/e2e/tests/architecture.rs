@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::source::files::{ImportGraph, import_graph, sibling_graph};
-use crate::source::{Source, contains_token, crate_sources, dependencies, document, members};
+use crate::source::{Source, contains_token, crate_sources, dependencies, document, linked_members, members};
 
 /// Crates that must not be linked into a binary, directly or through other workspace crates.
 const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 5] = [
@@ -13,6 +13,42 @@ const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 5] = [
     ("frontends/kubernetes/csi", &["nova-model", "nova-bundle"]),
     ("relay-guest", &["nova-daemon", "rustls"]),
 ];
+
+/// The only crates in the supervisors' directories that a front end may link. The other contracts are in `proto`.
+const SUPERVISOR_CONTRACTS: [&str; 2] = ["supervisor/config", "syscall-supervisor/config"];
+
+#[test]
+fn crates_follow_dependency_rule() {
+    let mut violations = Vec::new();
+    for from in members() {
+        for to in linked_members(&from) {
+            if !may_link(&from, &to) {
+                violations.push(format!("{from} must not link {to}"));
+            }
+        }
+    }
+
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
+    assert!(linked_members("frontends/local/cli").iter().any(|dir| dir == "frontends/agent/kata"));
+}
+
+#[test]
+fn dependency_rule_rejects_violations() {
+    for (from, to) in [
+        ("supervisor", "frontends/kubernetes/csi"),
+        ("common/model", "frontends/agent/agent"),
+        ("frontends/local/cli", "supervisor"),
+        ("frontends/local/cli", "supervisor/identity"),
+        ("frontends/agent/agent", "syscall-supervisor"),
+        ("frontends/agent/agent", "relay-guest"),
+        ("frontends/agent/agent", "frontends/local/api"),
+        ("frontends/kubernetes/agent", "frontends/local/api"),
+        ("frontends/local/node", "frontends/kubernetes/api"),
+        ("frontends/local/cli", "frontends/kubernetes/controller"),
+    ] {
+        assert!(!may_link(from, to), "{from} may link {to}");
+    }
+}
 
 #[test]
 fn supervisor_imports_respect_layers() {
@@ -182,6 +218,23 @@ fn supervisor_sources() -> Vec<Source> {
 /// Returns whether `source` belongs to a top-level module of the supervisor itself.
 fn is_in_module(source: &Source, module: &str) -> bool {
     source.path.starts_with("supervisor/src/") && source.module == module
+}
+
+/// The dependency rule of ARCHITECTURE.md, for the directories of two crates.
+fn may_link(from: &str, to: &str) -> bool {
+    let from_parts: Vec<&str> = from.split('/').collect();
+    let to_parts: Vec<&str> = to.split('/').collect();
+
+    match (from_parts.as_slice(), to_parts.as_slice()) {
+        (["tests" | "xtask", ..], _) => true,
+        (_, ["tests" | "xtask" | "relay-guest", ..]) => false,
+        (["frontends", ..], ["supervisor" | "syscall-supervisor", ..]) => SUPERVISOR_CONTRACTS.contains(&to),
+        (["frontends", ..], ["frontends", "agent", ..]) => true,
+        (["frontends", "local", "cli"], ["frontends", "kubernetes", "api"]) => true,
+        (["frontends", own, ..], ["frontends", other, ..]) => own == other,
+        (_, ["frontends", ..]) => false,
+        _ => true,
+    }
 }
 
 /// Returns the `::`-separated paths in a document's code spans, without the crate name.

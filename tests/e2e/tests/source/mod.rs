@@ -4,6 +4,11 @@ pub(crate) mod files;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+/// The directory of each workspace member, by package name.
+static MEMBER_DIRS: LazyLock<BTreeMap<String, String>> =
+    LazyLock::new(|| members().into_iter().map(|dir| (package_name(&dir), dir)).collect());
 
 /// A Rust source file.
 pub(crate) struct Source {
@@ -105,21 +110,46 @@ pub(crate) fn members() -> Vec<String> {
     manifest(".")["workspace"]["members"].clone().try_into().unwrap()
 }
 
-/// Returns the normal dependencies of the crate in `dir` and of the workspace crates that it uses.
+/// Returns the directories of the workspace crates among the [`dependencies`] of the crate in `dir`.
+pub(crate) fn linked_members(dir: &str) -> Vec<String> {
+    dependencies(dir).iter().filter_map(|name| MEMBER_DIRS.get(name)).cloned().collect()
+}
+
+/// Returns the dependencies of the crate in `dir` and of the workspace crates that it uses, without dev-dependencies.
 pub(crate) fn dependencies(dir: &str) -> BTreeSet<String> {
-    let workspace = manifest(".");
     let mut names = BTreeSet::new();
     let mut pending = vec![dir];
     while let Some(dir) = pending.pop() {
-        for name in manifest(dir)["dependencies"].as_table().unwrap().keys() {
+        for name in direct_dependencies(&manifest(dir)) {
             if names.insert(name.clone()) {
-                let entry = workspace["workspace"]["dependencies"].get(name);
-                pending.extend(entry.and_then(|entry| entry.get("path")?.as_str()));
+                pending.extend(MEMBER_DIRS.get(&name).map(String::as_str));
             }
         }
     }
 
     names
+}
+
+/// Returns the package names in a manifest, or in one of its `[target]` tables.
+fn direct_dependencies(table: &toml::Table) -> Vec<String> {
+    let mut names = Vec::new();
+    for (key, entry) in entries(table, "dependencies").chain(entries(table, "build-dependencies")) {
+        let renamed_from = entry.get("package").and_then(toml::Value::as_str);
+        names.push(renamed_from.unwrap_or(key).to_owned());
+    }
+
+    for (_, target) in entries(table, "target") {
+        names.extend(direct_dependencies(target.as_table().unwrap()));
+    }
+    names
+}
+
+fn entries<'a>(table: &'a toml::Table, key: &str) -> impl Iterator<Item = (&'a String, &'a toml::Value)> {
+    table.get(key).and_then(toml::Value::as_table).into_iter().flatten()
+}
+
+fn package_name(dir: &str) -> String {
+    manifest(dir)["package"]["name"].as_str().unwrap().to_owned()
 }
 
 /// Returns the text of every Rust file of the workspace members, including tests, by relative path.
