@@ -1,9 +1,22 @@
 //! Checks that the source tree follows the structure described in ARCHITECTURE.md.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use crate::source::files::{ImportGraph, import_graph, sibling_graph};
-use crate::source::{Source, contains_token, crate_sources, dependencies, document, linked_members, members};
+use crate::source::{Source, contains_token, crate_sources, dependencies, document, linked_members, members, root};
+
+/// The documents that describe the code's structure.
+const MAPS: [&str; 8] = [
+    "ARCHITECTURE.md",
+    "common/README.md",
+    "frontends/agent/README.md",
+    "frontends/kubernetes/README.md",
+    "frontends/local/README.md",
+    "policy/README.md",
+    "relay-guest/README.md",
+    "supervisor/README.md",
+];
 
 /// Crates that must not be linked into a binary, directly or through other workspace crates.
 const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 5] = [
@@ -142,15 +155,39 @@ fn confines_grpc_to_control_and_spire() {
 
 #[test]
 fn architecture_doc_matches_sources() {
-    let document = document("ARCHITECTURE.md");
+    let maps = MAPS.map(document).concat();
     let sources: Vec<Source> = members().iter().flat_map(|dir| crate_sources(dir)).collect();
-    for path in quoted_paths(&document) {
-        assert!(sources.iter().any(|source| source.defines(&path)), "{} is not defined", path.join("::"));
+
+    let mut undefined: Vec<_> = quoted_paths(&maps).collect();
+    undefined.retain(|path| !sources.iter().any(|source| source.defines(path)));
+    assert!(undefined.is_empty(), "not defined: {undefined:?}");
+
+    for span in maps.split('`').skip(1).step_by(2) {
+        let is_path = span.split_once('/').is_some_and(|(top, _)| !top.is_empty() && root().join(top).is_dir());
+        assert!(!is_path || root().join(span).exists(), "{span} does not exist");
     }
 
-    for dir in members() {
-        assert!(document.contains(&format!("| `{dir}` |")), "{dir} is missing from the table of crates");
+    for dir in members().iter().filter(|dir| !dir.starts_with("tests/")) {
+        assert!(maps.contains(&format!("`{dir}`")), "add {dir} to a table of crates");
     }
+}
+
+#[test]
+fn sizes_of_trusted_code_are_current() {
+    let document = document("ARCHITECTURE.md");
+    let table = document.split("\n## ").find(|section| section.starts_with("Trusted code")).unwrap();
+    let mut unlisted = members();
+
+    for row in table.lines().filter(|line| line.starts_with("| `")) {
+        let cells: Vec<&str> = row.split('|').map(|cell| cell.trim_matches([' ', '`'])).collect();
+        let stated = cells[2].parse::<usize>().unwrap() * 1000;
+
+        let crates = unlisted.extract_if(.., |dir| Path::new(dir).starts_with(cells[1]));
+        let actual: usize = crates.filter(|dir| dir != "supervisor/kube").map(|dir| count_lines(&dir)).sum();
+        assert!(stated.abs_diff(actual) <= 500 + actual / 10, "{} now has {actual} lines", cells[1]);
+    }
+
+    assert!(unlisted.iter().all(|dir| dir == "xtask" || dir.starts_with("tests/")), "{unlisted:?}");
 }
 
 #[test]
@@ -218,6 +255,10 @@ fn supervisor_sources() -> Vec<Source> {
 /// Returns whether `source` belongs to a top-level module of the supervisor itself.
 fn is_in_module(source: &Source, module: &str) -> bool {
     source.path.starts_with("supervisor/src/") && source.module == module
+}
+
+fn count_lines(dir: &str) -> usize {
+    crate_sources(dir).iter().flat_map(|source| source.code.lines()).filter(|line| !line.trim().is_empty()).count()
 }
 
 /// The dependency rule of ARCHITECTURE.md, for the directories of two crates.
