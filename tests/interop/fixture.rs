@@ -8,7 +8,7 @@ use std::fs;
 use std::path::Path;
 
 use nova_identity::IssuedCertificate;
-use nova_testkit::relay::TestRelay;
+use nova_testkit::node::relay::TestRelay;
 use nova_testkit::{Node, NodeOptions, POD_X, free_port, issue_cert};
 use serde_json::{Value, json};
 
@@ -89,7 +89,7 @@ impl FixtureBuilder {
             hosts: TLS_MODES.iter().map(|tls| (host(*tls), "127.0.0.1".to_owned())).collect(),
             half_close: false,
             log: "warn",
-            prepare: |dir, _| nova_testkit::muxer::replace_guest(dir),
+            prepare: |dir, _| nova_testkit::node::muxer::replace_guest(dir),
             ..options
         });
 

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`config`] | Typed TOML configuration, with all errors and their locations reported together |
 //! | [`files`], [`file_watch`] | Bounded reads of files written by other processes, atomic writes and change detection |
-//! | [`mount_table`], [`resolv_conf`] | The kernel's mount table and the host's name servers |
+//! | [`mount_table`], [`net::resolv_conf`] | The kernel's mount table and the host's name servers |
 //! | [`spelling`] | Suggestions for misspelled names |
 //! | [`audit`] | An audit log that survives rotation and reports when it is not writable |
 //! | [`admin`], [`terminal`] | The admin socket, its command-line client, and table output |
@@ -12,13 +12,13 @@
 //! | [`metrics`] | Per-thread counters, and their export to Prometheus over HTTP |
 //! | [`token_bucket`] | Rate limiting |
 //! | [`clock`] | Wall-clock timestamps that are unaffected by clock steps |
-//! | [`backoff`], [`grpc`], [`peer`] | Retried, authenticated connections to other processes on the node |
-//! | [`privileges`], [`process`], [`watchdog`] | Resource limits, capabilities, signals and liveness |
+//! | [`backoff`], [`net::grpc`], [`net::peer`] | Retried, authenticated connections to other processes on the node |
+//! | [`process::privileges`], [`process`], [`process::watchdog`] | Resource limits, capabilities, signals and liveness |
 //! | [`logging`] | Text or JSON logs on stderr |
 //! | [`sandbox`] | Landlock and seccomp restrictions for the daemon itself |
-//! | [`unix`] | Unix sockets whose peer cannot block a thread by passing descriptors |
+//! | [`net::unix`] | Unix sockets whose peer cannot block a thread by passing descriptors |
 //! | [`secrets`] | A dedicated thread for clients of secret stores |
-//! | [`pod_socket`], [`broker`] | Symlink-safe access to an app's socket in its pod directory, directly or through the broker |
+//! | [`net::pod_socket`], [`broker`] | Symlink-safe access to an app's socket in its pod directory, directly or through the broker |
 //! | [`guest`], [`pressure`] | Connections to and from guests; accept backoff under resource exhaustion |
 //!
 //! See `nova-syscall-supervisor` for a complete daemon. [`files`], [`mount_table`], [`report`], [`spelling`] and
@@ -29,15 +29,14 @@
 pub mod error_chain;
 pub mod files;
 pub mod mount_table;
+pub mod net;
 pub mod report;
-pub mod resolv_conf;
 pub mod spelling;
 
 #[cfg(feature = "runtime")]
 pub mod admin;
 #[cfg(feature = "audit")]
 pub mod audit;
-pub mod authority_rewrite;
 #[cfg(feature = "runtime")]
 pub mod backoff;
 #[cfg(feature = "runtime")]
@@ -50,8 +49,6 @@ pub mod component;
 pub mod config;
 #[cfg(feature = "runtime")]
 pub mod file_watch;
-#[cfg(feature = "grpc")]
-pub mod grpc;
 #[cfg(feature = "runtime")]
 pub mod guest;
 #[cfg(feature = "runtime")]
@@ -61,13 +58,7 @@ pub mod metrics;
 #[cfg(feature = "metrics-server")]
 pub mod metrics_server;
 #[cfg(feature = "runtime")]
-pub mod peer;
-#[cfg(feature = "runtime")]
-pub mod pod_socket;
-#[cfg(feature = "runtime")]
 pub mod pressure;
-#[cfg(feature = "runtime")]
-pub mod privileges;
 #[cfg(feature = "runtime")]
 pub mod process;
 #[cfg(feature = "sandbox")]
@@ -80,10 +71,6 @@ pub mod sys;
 pub mod terminal;
 #[cfg(feature = "runtime")]
 pub mod token_bucket;
-#[cfg(feature = "runtime")]
-pub mod unix;
-#[cfg(feature = "runtime")]
-pub mod watchdog;
 
 /// Unit tests use the accounting allocator, which tracks the owner of each block.
 #[cfg(all(test, feature = "runtime"))]

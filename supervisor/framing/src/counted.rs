@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
 use bytes::Bytes;
-use nova_daemon::authority_rewrite::AuthorityRewriter;
+use nova_daemon::net::authority_rewrite::AuthorityRewriter;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::closing::LingeringClose;

@@ -55,7 +55,7 @@ pub use frames::ResetBudget;
 pub use frames::{FloodReason, FrameTracker, PeerActivity, PeerRole, StreamRejection};
 pub use handle::ValidatorHandle;
 pub use inserts::InsertQueue;
-pub use nova_daemon::authority_rewrite::is_socket_authority;
+pub use nova_daemon::net::authority_rewrite::is_socket_authority;
 pub use rejection::{RejectReason, rejection_response};
 pub use tracker::Validator;
 pub use uri::{escape_target, unescape_target};

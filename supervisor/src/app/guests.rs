@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use nova_audit::{Direction, Reason, RecordKind};
 use nova_daemon::guest::{AcceptOutcome, GuestSocket, HybridListener, UnknownGuests, VsockListener};
+use nova_daemon::net::unix::UnixListener;
 use nova_daemon::pressure::AcceptBackoff;
-use nova_daemon::unix::UnixListener;
 use tokio::sync::mpsc;
 
 use super::task::ScopedTask;

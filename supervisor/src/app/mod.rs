@@ -30,10 +30,10 @@ use std::time::{Instant, SystemTime};
 
 use nova_daemon::admin::{AdminSocket, AdminSocketError};
 use nova_daemon::component::{Component, ComponentRegistry};
-use nova_daemon::privileges::{self, CapabilitySet};
 use nova_daemon::process::ShutdownSignal;
+use nova_daemon::process::privileges::{self, CapabilitySet};
+use nova_daemon::process::watchdog::{self, Watchdog};
 use nova_daemon::sandbox::{Confinement, SandboxError};
-use nova_daemon::watchdog::{self, Watchdog};
 use nova_daemon::{clock, file_watch, sys};
 use nova_identity::{DevCa, IdentityError};
 use nova_proto::ids::PodUid;

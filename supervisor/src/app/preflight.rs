@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 
 use nova_daemon::admin::AdminSocket;
 use nova_daemon::audit::check_file_type;
-use nova_daemon::{files, privileges, sandbox};
+use nova_daemon::process::privileges;
+use nova_daemon::{files, sandbox};
 use nova_identity::{DevCa, IdentityRequest, SvidState};
 use nova_model::{Backend, Endpoint, Placement, PortTarget, Table, WorkloadRef};
 use nova_proto::spec::Runtime;

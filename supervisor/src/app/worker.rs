@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_daemon::unix::UnixStream;
+use nova_daemon::net::unix::UnixStream;
 use nova_model::ssrf_guard::AddressGuard;
 use nova_supervisor_config::{Config, ResolverConfig};
 use tokio::net::TcpStream;

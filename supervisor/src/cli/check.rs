@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use nova_daemon::privileges::{self, CapabilitySet};
+use nova_daemon::process::privileges::{self, CapabilitySet};
 use nova_daemon::terminal::{self, CliError};
 use nova_supervisor::app::preflight;
 use nova_supervisor_config::{Config, EndpointSource};

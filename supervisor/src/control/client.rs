@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use nova_daemon::backoff::Backoff;
-use nova_daemon::grpc::UnixConnector;
+use nova_daemon::net::grpc::UnixConnector;
 use nova_daemon::{error_chain, file_watch};
 use nova_model::DedicatedWorkload;
 use nova_proto::admin::{Problem, ProblemCode};

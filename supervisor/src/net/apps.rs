@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use nova_daemon::broker::{BrokerClientError, request_socket};
-use nova_daemon::pod_socket;
-use nova_daemon::unix::UnixStream;
+use nova_daemon::net::pod_socket;
+use nova_daemon::net::unix::UnixStream;
 use nova_proto::broker::{BrokerError, BrokerOperation, BrokerRequest};
 use nova_proto::ids::PodUid;
 use nova_proto::uds::{SocketFile, UdsRejectReason, socket_path};

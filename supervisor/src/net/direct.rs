@@ -3,8 +3,8 @@
 use std::io;
 use std::path::Path;
 
-use nova_daemon::peer;
-use nova_daemon::unix::UnixStream;
+use nova_daemon::net::peer;
+use nova_daemon::net::unix::UnixStream;
 use nova_model::ssrf_guard::{AddressGuard, DestinationKind};
 use tokio::net::TcpStream;
 

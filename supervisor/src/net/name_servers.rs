@@ -7,7 +7,7 @@ use std::sync::Arc;
 use nova_daemon::component::{Component, ReloadError};
 use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::{self, FileVersions, ReadError};
-use nova_daemon::resolv_conf;
+use nova_daemon::net::resolv_conf;
 use nova_supervisor_config::ResolverConfig;
 use tokio::sync::watch;
 

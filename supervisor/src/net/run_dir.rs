@@ -12,7 +12,8 @@ use std::sync::Arc;
 
 use nix::libc;
 use nix::unistd::geteuid;
-use nova_daemon::{files, privileges};
+use nova_daemon::files;
+use nova_daemon::process::privileges;
 
 /// An error opening or validating the run directory.
 #[derive(Debug, thiserror::Error)]

@@ -11,8 +11,8 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::Duration;
 
 use nova_daemon::guest::GuestSocket;
+use nova_daemon::net::unix::UnixStream;
 use nova_daemon::pressure::{AcceptBackoff, AcceptPressure};
-use nova_daemon::unix::UnixStream;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::sync::{mpsc, oneshot, watch};

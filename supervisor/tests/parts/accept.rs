@@ -38,7 +38,7 @@ impl Service for OneByteService {
         self: Rc<Self>,
         _: Admission,
         _: Duration,
-        _: nova_daemon::unix::UnixStream,
+        _: nova_daemon::net::unix::UnixStream,
         _: Option<EgressSocket>,
     ) -> impl Future<Output = ()> + 'static {
         std::future::ready(())
@@ -67,7 +67,7 @@ endpoints:
 
 /// Starts a new endpoint that listens on every worker thread of `instance`.
 fn serve(instance: &Workers) -> Arc<Endpoint> {
-    let endpoint = Endpoint::new(nova_testkit::endpoint::spec("a", "dev.invalid"));
+    let endpoint = Endpoint::new(nova_testkit::node::endpoint::spec("a", "dev.invalid"));
     endpoint.advance(EndpointStage::Serving);
     let socket = |_| listen::bind(IP, PORT).and_then(listen::listen).unwrap();
     let (_open, stage) = watch::channel(PortStage::Open);

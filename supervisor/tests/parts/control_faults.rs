@@ -9,7 +9,7 @@ use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Phase, State};
 use nova_supervisor::control::convert;
 use nova_supervisor::endpoint::EndpointStage;
-use nova_testkit::fake_agent::{ReplayAgent, with_unknown_fields};
+use nova_testkit::node::fake_agent::{ReplayAgent, with_unknown_fields};
 
 use crate::control_support::{
     FakeNodeAgent, TestNode, current_uid, endpoint, remove, snapshot, start_serving, start_with_snapshot, until,

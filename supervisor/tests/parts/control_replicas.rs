@@ -2,7 +2,7 @@
 
 use nova_proto::control as proto;
 use nova_proto::control::endpoint_update::Op;
-use nova_testkit::fake_agent::{FakeNodeAgent, Session, replica_entry, replicas, snapshot};
+use nova_testkit::node::fake_agent::{FakeNodeAgent, Session, replica_entry, replicas, snapshot};
 
 use crate::control_support::{TestNode, current_uid};
 

@@ -24,7 +24,9 @@ use nova_supervisor::net::guest::HealthError;
 use nova_supervisor::net::pair::InstancePair;
 use nova_supervisor::net::routes::RouteError;
 use nova_supervisor::net::run_dir::RunDir;
-pub(crate) use nova_testkit::fake_agent::{FakeNodeAgent, SESSION_TIMEOUT, Session, endpoint, port, remove, snapshot};
+pub(crate) use nova_testkit::node::fake_agent::{
+    FakeNodeAgent, SESSION_TIMEOUT, Session, endpoint, port, remove, snapshot,
+};
 use tokio::net::UnixListener;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;

@@ -18,7 +18,7 @@ use nova_supervisor::credentials::Credentials;
 use nova_supervisor::endpoint::table::EndpointTable;
 use nova_supervisor::endpoint::{Endpoint, EndpointSpec};
 use nova_supervisor_config::{CredentialConfig, ServiceTransport, ServiceUrl, VaultConfig, VaultLogin};
-use nova_testkit::endpoint::spec;
+use nova_testkit::node::endpoint::spec;
 use nova_testkit::tokens::{IssuerKey, now, sign};
 use nova_testkit::vault::Vault;
 use nova_testkit::{TIMEOUT, issue_cert, wait_until};

@@ -11,7 +11,7 @@ use nova_supervisor::authz::{Decider, Permit};
 use nova_supervisor::policy::bundles::FeedOutcome;
 use nova_supervisor_config::{AuditConfig, Mode, NodeConfig};
 use nova_testkit::bundles::{BundleFixture, NODE, ONLY_A, X_READS_A, now};
-use nova_testkit::endpoint::spec;
+use nova_testkit::node::endpoint::spec;
 use nova_testkit::wait_until;
 
 /// Returns a decider for the active policy of `node`, and its audit sink, which writes to `file`.

@@ -11,7 +11,7 @@ use nova_supervisor::audit::Record;
 use nova_supervisor::endpoint::EndpointSpec;
 use nova_supervisor::policy::bundles::FeedOutcome;
 use nova_testkit::bundles::{BundleFixture, NODE, now};
-use nova_testkit::endpoint::spec;
+use nova_testkit::node::endpoint::spec;
 use serde_json::{Value, json};
 
 use crate::decide::new_decider;

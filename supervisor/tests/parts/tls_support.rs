@@ -50,7 +50,7 @@ pub(crate) fn raw_client(credential: Option<LeafCert>) -> Arc<ClientConfig> {
         .with_safe_default_protocol_versions()
         .unwrap()
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(nova_testkit::no_verifier::NoVerifier));
+        .with_custom_certificate_verifier(Arc::new(nova_testkit::pki::no_verifier::NoVerifier));
     Arc::new(match credential {
         None => builder.with_no_client_auth(),
         Some(LeafCert { chain, key }) => {

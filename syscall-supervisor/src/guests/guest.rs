@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use nova_audit::{SyscallKind, SyscallReason};
 use nova_daemon::guest::{self, GuestSocket, GuestStream, ReceiveHelloError};
+use nova_daemon::net::unix::UnixStream;
 use nova_daemon::token_bucket::TokenBucket;
-use nova_daemon::unix::UnixStream;
 use nova_profile::store::AppIdentity;
 use nova_proto::hello::HelloKind;
 use nova_proto::syscalls::{

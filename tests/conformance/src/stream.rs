@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use nova_daemon::grpc::UnixConnector;
+use nova_daemon::net::grpc::UnixConnector;
 use nova_proto::control::supervisor_ack::Kind;
 use nova_proto::control::supervisor_control_client::SupervisorControlClient;
 use nova_proto::control::{EndpointUpdate, Hello, SupervisorAck};

@@ -20,7 +20,7 @@ use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use nix::mount::{MsFlags, mount};
 use nova_daemon::broker::{BrokerClientError, request_socket};
-use nova_daemon::pod_socket;
+use nova_daemon::net::pod_socket;
 use nova_e2e::lab::wait_for;
 use nova_proto::broker::{BrokerError, BrokerOperation, BrokerRequest};
 use nova_proto::ids::PodUid;

@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use nova_daemon::authority_rewrite::AuthorityRewriter;
+use nova_daemon::net::authority_rewrite::AuthorityRewriter;
 
 use crate::{HEADERS, PREFACE_LEN, frames};
 

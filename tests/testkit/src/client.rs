@@ -10,7 +10,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, Serve
 use rustls::{ClientConfig, ClientConnection, ConfigBuilder, StreamOwned, SupportedProtocolVersion};
 use socket2::{Domain, Socket, Type};
 
-use crate::no_verifier::NoVerifier;
+use crate::pki::no_verifier::NoVerifier;
 use crate::{HttpResponse, TIMEOUT, read_response};
 
 pub struct TlsClient(StreamOwned<ClientConnection, TcpStream>);

@@ -22,63 +22,27 @@ mod wait;
 pub mod yaml_patch;
 
 #[cfg(feature = "node")]
-pub mod admin;
-#[cfg(feature = "node")]
-mod audit_log;
-#[cfg(feature = "node")]
 pub mod bundles;
 #[cfg(feature = "node")]
 mod client;
-#[cfg(feature = "node")]
-mod config;
 #[cfg(feature = "config")]
 pub mod config_schema;
 #[cfg(feature = "node")]
-pub mod endpoint;
-#[cfg(feature = "node")]
-pub mod fake_agent;
-#[cfg(feature = "identity")]
-pub mod fake_spire;
-#[cfg(feature = "node")]
-mod file_agent;
-#[cfg(feature = "node")]
-mod guest;
-#[cfg(feature = "node")]
-pub mod h2;
-#[cfg(feature = "node")]
-mod hpack;
-#[cfg(feature = "node")]
-mod http;
+pub mod http;
 #[cfg(feature = "node")]
 pub mod metrics;
 #[cfg(feature = "node")]
-pub mod muxer;
-#[cfg(feature = "node")]
-pub mod no_verifier;
-#[cfg(feature = "node")]
-mod node;
-#[cfg(feature = "node")]
-mod options;
-#[cfg(feature = "node")]
-pub mod pair;
+pub mod node;
 #[cfg(feature = "identity")]
 pub mod pki;
-#[cfg(feature = "node")]
-pub mod relay;
 #[cfg(feature = "framing")]
 pub mod smuggling;
 #[cfg(feature = "node")]
 pub mod spire;
 #[cfg(feature = "node")]
-pub mod svids;
-#[cfg(feature = "node")]
-pub mod tls_upstream;
-#[cfg(feature = "node")]
 pub mod tokens;
 #[cfg(feature = "node")]
-mod traffic;
-#[cfg(feature = "node")]
-mod upstream;
+pub mod upstream;
 #[cfg(feature = "node")]
 pub mod vault;
 
@@ -91,23 +55,23 @@ pub use wait::{TIMEOUT, wait_for, wait_for_within, wait_until, wait_until_within
 #[cfg(feature = "node")]
 pub use client::{TlsClient, client_config, client_config_with_cert, client_config_with_versions, client_hello, dial};
 #[cfg(feature = "node")]
-pub use config::SupervisorConfig;
-#[cfg(feature = "node")]
-pub use guest::{AppLog, FakeGuest, GuestStream, encode_hello, serve_echo, serve_ok, serve_silent};
-#[cfg(feature = "node")]
-pub use hpack::encode as hpack_encode;
+pub use http::hpack::encode as hpack_encode;
 #[cfg(feature = "node")]
 pub use http::{
     HttpResponse, header, read_body, read_head, read_raw_head, read_request, read_response, read_response_with,
     read_until,
 };
 #[cfg(feature = "node")]
+pub use node::config::SupervisorConfig;
+#[cfg(feature = "node")]
+pub use node::guest::{AppLog, FakeGuest, GuestStream, encode_hello, serve_echo, serve_ok, serve_silent};
+#[cfg(feature = "node")]
+pub use node::options::{EndpointSource, NodeOptions, RULES};
+#[cfg(feature = "node")]
 pub use node::{
     HTTPS_PORT, Node, POD_A, POD_B, POD_X, RAW_PORT, assert_all_fields, assert_fields, boot_token, decision_input,
     guest_socket, has_fields, wait_for_cleanup,
 };
-#[cfg(feature = "node")]
-pub use options::{EndpointSource, NodeOptions, RULES};
 #[cfg(feature = "identity")]
 pub use pki::issue_cert;
 #[cfg(feature = "node")]

@@ -18,7 +18,7 @@ const SYSTEM_TESTS: &str = "tests/e2e";
 #[derive(PartialEq)]
 pub(super) struct Group {
     pub(super) name: &'static str,
-    /// What all of its tests need.
+    /// The prerequisites of all of its tests.
     pub(super) needs: Prerequisite,
 }
 

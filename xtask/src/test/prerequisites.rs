@@ -1,4 +1,4 @@
-//! What a test needs from the machine. A test declares that with `#[ignore = "needs A, B and C"]`.
+//! The prerequisites of tests. A test declares them with `#[ignore = "needs A, B and C"]`.
 
 use std::process::Command;
 

@@ -59,7 +59,7 @@ pub async fn call_async<T: DeserializeOwned>(
     timeout: Duration,
 ) -> Result<T, CallError> {
     let call = async {
-        let stream = crate::unix::UnixStream::connect(socket).await;
+        let stream = crate::net::unix::UnixStream::connect(socket).await;
         let stream = stream.map_err(|error| CallError::Unreachable(socket.to_owned(), error))?;
         decode(socket, exchange_async(stream, request).await)
     };
@@ -76,7 +76,7 @@ fn exchange(mut stream: &UnixStream, request: &impl Serialize, timeout: Option<D
     require_response(line, written)
 }
 
-async fn exchange_async(mut stream: crate::unix::UnixStream, request: &impl Serialize) -> io::Result<Vec<u8>> {
+async fn exchange_async(mut stream: crate::net::unix::UnixStream, request: &impl Serialize) -> io::Result<Vec<u8>> {
     let written = stream.write_all(&encode(request)?).await;
 
     let mut line = Vec::new();

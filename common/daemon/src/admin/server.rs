@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::socket::{AdminSocket, is_authorized, own_uid};
-use crate::unix::UnixStream;
+use crate::net::unix::UnixStream;
 
 /// Maximum number of concurrent clients. Further clients get a `Busy` error.
 pub const MAX_CLIENTS: usize = 16;

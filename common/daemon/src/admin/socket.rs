@@ -9,8 +9,8 @@ use std::{fs, io};
 use thiserror::Error;
 
 use crate::files::{self, parent_dir};
+use crate::net::unix::{self, UnixListener};
 use crate::sys::Socket;
-use crate::unix::{self, UnixListener};
 
 /// An error binding the admin socket.
 #[derive(Debug, Error)]

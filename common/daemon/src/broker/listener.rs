@@ -11,8 +11,8 @@ use tokio::time::sleep;
 
 use super::{BrokerClientError, request_socket};
 use crate::error_chain::format_error_chain;
+use crate::net::unix::UnixListener;
 use crate::sys::Socket;
-use crate::unix::UnixListener;
 
 /// Interval between checks for a replaced listener. It changes when the broker restarts or the app removes the socket.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

@@ -18,7 +18,7 @@ use tokio::io::Interest;
 use tokio::time::{Instant, sleep, timeout_at};
 
 pub use self::listener::serve_brokered_listener;
-use crate::peer;
+use crate::net::peer;
 use crate::sys::Socket;
 
 /// Timeout for a request, including retries. Long enough to ride out a broker restart.

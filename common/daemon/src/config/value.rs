@@ -158,7 +158,7 @@ pub fn listen_address(value: &DeValue<'_>) -> ParseResult<SocketAddr> {
 /// Parses the address of a DNS server. The port defaults to 53.
 pub fn dns_server(value: &DeValue<'_>) -> ParseResult<SocketAddr> {
     let text = text(value)?;
-    let with_port = text.parse().ok().or_else(|| crate::resolv_conf::parse_server(text));
+    let with_port = text.parse().ok().or_else(|| crate::net::resolv_conf::parse_server(text));
     let remedy = "write \"10.0.0.2\", \"10.0.0.2:53\" or \"[fd00::1]:53\"";
     // Port 0 is not a valid destination.
     with_port.filter(|server| server.port() > 0).ok_or_else(|| invalid(text, "is not an address", remedy))

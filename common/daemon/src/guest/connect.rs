@@ -15,8 +15,8 @@ use tokio::time::timeout;
 
 use super::GuestStream;
 use super::hybrid::{self, FirstSender, WrongPeerError};
+use crate::net::unix::UnixStream;
 use crate::sys;
-use crate::unix::UnixStream;
 
 /// Timeout for establishing the transport connection to the relay.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);

@@ -7,7 +7,7 @@ use nova_proto::hello::Hello;
 use nova_proto::ids::BootToken;
 
 use super::GuestStream;
-use crate::unix::UnixStream;
+use crate::net::unix::UnixStream;
 
 /// Limits how long a guest can hold a descriptor without sending a hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);

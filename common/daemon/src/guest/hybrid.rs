@@ -17,7 +17,7 @@ use nova_proto::link::{MAX_HYBRID_LINE_LEN, hybrid_connect, parse_hybrid_ok};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Handle;
 
-use crate::unix::UnixStream;
+use crate::net::unix::UnixStream;
 
 /// New connections to a guest fail with `EAGAIN` while it has this many detached handshakes.
 const DETACHED_THRESHOLD: usize = 32;

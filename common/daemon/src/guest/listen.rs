@@ -9,9 +9,9 @@ use std::os::unix::fs::{FileTypeExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use super::GuestSocket;
-use crate::peer;
+use crate::net::peer;
+use crate::net::unix::UnixListener;
 use crate::sys::unix_socket;
-use crate::unix::UnixListener;
 
 /// Large enough to hold a burst of connections from an entire VM.
 pub(super) const BACKLOG: i32 = 4096;

@@ -15,8 +15,8 @@ mod vsock;
 
 use nova_proto::framed::Channel;
 
+use crate::net::unix::UnixStream;
 use crate::sys::Socket;
-use crate::unix::UnixStream;
 
 pub use connect::{DialError, GuestAddress, Transport, connect, is_gone, open};
 pub use hello::{ReceiveHelloError, receive};

@@ -26,7 +26,7 @@ use nova_proto::admin::Problem;
 use crate::component::Component;
 use crate::config::SandboxConfig;
 use crate::files::parent_dir;
-use crate::privileges::{self, PrivilegeError};
+use crate::process::privileges::{self, PrivilegeError};
 
 type Rights = BitFlags<AccessFs>;
 

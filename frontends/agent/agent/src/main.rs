@@ -47,7 +47,7 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
         }
         Command::Mux { socket, guest, host_port, max_connections } => {
             logging::init()?;
-            nova_daemon::privileges::raise_file_limit().context("failed to raise the open file limit")?;
+            nova_daemon::process::privileges::raise_file_limit().context("failed to raise the open file limit")?;
 
             let mux = Mux { socket, guest, host_ports: host_port, max_connections };
             return runtime()?.block_on(until_terminated(mux.run()));

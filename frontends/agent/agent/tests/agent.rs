@@ -308,7 +308,7 @@ fn rejects_second_agent_in_run_dir() {
 async fn publishes_addresses_of_other_nodes() {
     use nova_proto::control::Hello;
     use nova_proto::control::supervisor_ack::Kind;
-    use nova_testkit::fake_agent::{replica_entry, replicas};
+    use nova_testkit::node::fake_agent::{replica_entry, replicas};
 
     let remote = |ip: &str| placement("a", ip, "").replace("tenant: t", "tenant: t\n    node: node-2");
     let agent = Agent::start(&remote("10.64.4.21"), &["--node", "node-1"]);

@@ -17,7 +17,7 @@ use nova_proto::delegated_identity::{
     SubscribeToX509sviDsRequest, X509SvidWithKey,
 };
 use nova_testkit::TIMEOUT;
-use nova_testkit::fake_spire::{FakeSpireAgent, SvidResponse};
+use nova_testkit::pki::fake_spire::{FakeSpireAgent, SvidResponse};
 use nova_testkit::programs::write_script;
 use tokio::time::timeout;
 use tonic::transport::Channel;

@@ -8,7 +8,7 @@ use std::io;
 use std::time::Duration;
 
 use nova_daemon::guest::{GuestAddress, connect};
-use nova_daemon::unix::UnixStream;
+use nova_daemon::net::unix::UnixStream;
 use nova_proto::link::CONFIG_PORT;
 use nova_proto::push::{PushResponse, RESPONSE_HEADER_LEN, encode_header};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -12,7 +12,7 @@ use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use nova_daemon::guest::{GuestAddress, Transport};
-use nova_daemon::unix::UnixStream;
+use nova_daemon::net::unix::UnixStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 

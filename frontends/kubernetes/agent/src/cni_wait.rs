@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_agent::Agent;
-use nova_daemon::unix::{UnixListener, UnixStream};
+use nova_daemon::net::unix::{UnixListener, UnixStream};
 use nova_kube_api::names::KATA_CLASS;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::task::JoinSet;

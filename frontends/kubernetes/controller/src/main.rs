@@ -11,8 +11,8 @@ use nova_controller::run::{self, RunOptions};
 use nova_controller::uninstall::{self, UninstallOptions};
 use nova_daemon::config::SandboxConfig;
 use nova_daemon::logging;
-use nova_daemon::privileges::{self, CapabilitySet};
 use nova_daemon::process::ShutdownSignal;
+use nova_daemon::process::privileges::{self, CapabilitySet};
 use nova_daemon::sandbox::{Sandbox, SandboxError};
 
 #[global_allocator]

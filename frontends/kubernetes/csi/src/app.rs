@@ -103,14 +103,14 @@ pub(crate) async fn run(config: Config) -> Result<(), AppError> {
     let listener = socket::listen(&registration).map_err(ServerError::Socket)?;
     tracing::info!(driver = %paths.driver, socket = %paths.csi().display(), "waiting for the kubelet");
 
-    nova_daemon::watchdog::notify_ready();
+    nova_daemon::process::watchdog::notify_ready();
     let outcome = tokio::select! {
         () = shutdown.wait() => Ok(()),
         error = servers.wait_for_failure() => Err(error.into()),
         never = registrar.serve(&registration, listener) => match never {},
     };
 
-    nova_daemon::watchdog::notify_stopping();
+    nova_daemon::process::watchdog::notify_stopping();
     // The driver is now unregistered, so the kubelet sends no more requests and the other sockets can close.
     servers.shutdown().await;
     drop(csi_socket);

@@ -7,8 +7,8 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use nova_daemon::authority_rewrite::AuthorityRewriter;
-use nova_daemon::unix::{UnixListener, UnixStream};
+use nova_daemon::net::authority_rewrite::AuthorityRewriter;
+use nova_daemon::net::unix::{UnixListener, UnixStream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_stream::Stream;
 use tonic::transport::server::Connected;

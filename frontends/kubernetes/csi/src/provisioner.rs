@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use nova_daemon::mount_table::{Mount, MountTable};
-use nova_daemon::pod_socket;
+use nova_daemon::net::pod_socket;
 use nova_proto::ids::PodUid;
 use rustix::io::Errno;
 use rustix::mount::MountFlags;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use nova_daemon::backoff::Backoff;
 use nova_daemon::error_chain;
-use nova_daemon::unix::UnixListener;
+use nova_daemon::net::unix::UnixListener;
 use tokio::sync::Notify;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};

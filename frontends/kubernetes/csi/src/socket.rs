@@ -5,7 +5,7 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-use nova_daemon::unix::UnixListener;
+use nova_daemon::net::unix::UnixListener;
 use thiserror::Error;
 
 /// An error binding a socket.

@@ -358,7 +358,7 @@ impl Drop for StopOnDrop<'_> {
 
 /// Accepts connections on the brokered listener as a supervisor does, and responds to each with `id`.
 async fn run_supervisor(broker: PathBuf, id: u8) {
-    let accept = move |listener: nova_daemon::unix::UnixListener| async move {
+    let accept = move |listener: nova_daemon::net::unix::UnixListener| async move {
         loop {
             let mut client = listener.accept().await.unwrap();
             // Failures are counted on the client side.

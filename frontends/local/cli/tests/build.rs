@@ -13,8 +13,8 @@ use nova_testkit::wait_for_within;
 use serde_json::{Value, json};
 
 use crate::common::{Host, Output};
+use crate::images::registry::Registry;
 use crate::images::{Cache, gzip, image_with};
-use crate::registry::Registry;
 
 /// Under emulation on a loaded machine, one step can take a minute.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(1800);

@@ -16,10 +16,11 @@ use nova_agent::admin::{AdminRequest, NodeStatus};
 use nova_policy::publish::build_bundle;
 use nova_testkit::bundles::{KEY_ID, Signer};
 use nova_testkit::namespaces::{enter_netns_with_loopback, enter_own_host, ip, run};
+use nova_testkit::node::svids;
 use nova_testkit::oci::busybox;
 use nova_testkit::spire::Spire;
 use nova_testkit::vault::Vault;
-use nova_testkit::{Node, NodeOptions, POD_A, POD_B, POD_X, RULES, TIMEOUT, svids, wait_until, workspace_binary};
+use nova_testkit::{Node, NodeOptions, POD_A, POD_B, POD_X, RULES, TIMEOUT, wait_until, workspace_binary};
 use serde_json::{Value, json};
 
 use crate::common::{Host, sh};

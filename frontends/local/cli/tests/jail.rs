@@ -218,14 +218,14 @@ fn check_unpacking(host: &Host) {
 }
 
 #[test]
-#[ignore = "nova: needs root and squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn confines_root_unpacking() {
     let Some(host) = Host::enter(&confines_root_unpacking) else { return };
     check_unpacking(&host);
 }
 
 #[test]
-#[ignore = "nova: needs root and squashfs-tools"]
+#[ignore = "needs root and nova tools"]
 fn confines_rootless_unpacking() {
     let Some(host) = Host::enter(&confines_rootless_unpacking) else { return };
     check_unpacking(&host.rootless());

@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 
 use nova_agent::console;
-use nova_daemon::unix::UnixStream;
+use nova_daemon::net::unix::UnixStream;
 use nova_proto::container::{Message, MessageReader, WindowSize};
 use tokio::io::{AsyncRead, AsyncReadExt, WriteHalf};
 use tokio::runtime::Handle;

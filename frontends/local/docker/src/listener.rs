@@ -12,8 +12,8 @@ use hyper::server::conn::http1;
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use nova_daemon::files::unless_missing;
+use nova_daemon::net::unix::{self, UnixListener, UnixStream};
 use nova_daemon::sys::Socket;
-use nova_daemon::unix::{self, UnixListener, UnixStream};
 use nova_local::names;
 use nova_local_client::LocalNode;
 use tokio::signal::unix::{SignalKind, signal};
@@ -74,7 +74,7 @@ impl Listener {
 
     /// Serves requests until `SIGINT` or `SIGTERM`. Containers keep running.
     pub fn run(self) -> Result<(), ServeError> {
-        nova_daemon::privileges::raise_file_limit()?;
+        nova_daemon::process::privileges::raise_file_limit()?;
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .max_blocking_threads(MAX_THREADS)

@@ -7,7 +7,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use nova_build::DenialReporter;
-use nova_daemon::unix::UnixStream;
+use nova_daemon::net::unix::UnixStream;
 use nova_images::store::{Image, normalize};
 use nova_local::client::{Client, Connection, StartPolicy};
 use nova_local::home::{Home, StateError};

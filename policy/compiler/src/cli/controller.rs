@@ -156,9 +156,9 @@ async fn serve(
         tokio::spawn(server.run(ComponentRegistry::new(vec![Arc::clone(&reporter) as _])));
     }
 
-    nova_daemon::watchdog::notify_ready();
+    nova_daemon::process::watchdog::notify_ready();
     tokio::select! {
-        () = shutdown.wait() => nova_daemon::watchdog::notify_stopping(),
+        () = shutdown.wait() => nova_daemon::process::watchdog::notify_stopping(),
         error = watch(controller, reporter) => return Err(error.into()),
     }
 

@@ -9,7 +9,7 @@ use nova_identity::{
 };
 use nova_proto::ids::SpiffeId;
 use nova_supervisor_config::{SelectorTemplate, SpireConfig};
-use nova_testkit::fake_spire::{FakeSpireAgent, SvidResponse, ca_der, svid_message};
+use nova_testkit::pki::fake_spire::{FakeSpireAgent, SvidResponse, ca_der, svid_message};
 use nova_testkit::pki::{Ca, identity_request};
 use nova_testkit::{TIMEOUT, issue_cert, wait_until};
 use rcgen::{CertificateParams, CustomExtension, SanType};

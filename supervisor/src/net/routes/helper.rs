@@ -20,7 +20,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 use ipnet::IpNet;
 use nova_daemon::config::SandboxConfig;
-use nova_daemon::privileges::{self, CapabilitySet};
+use nova_daemon::process::privileges::{self, CapabilitySet};
 use nova_daemon::sandbox::Sandbox;
 use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::packet_route::route::{

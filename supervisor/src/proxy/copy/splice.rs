@@ -14,7 +14,7 @@ use std::task::{Context, Poll, ready};
 use nix::fcntl::{FcntlArg, OFlag, SpliceFFlags, fcntl, splice};
 use nix::sys::resource::{Resource, getrlimit};
 use nix::unistd::pipe2;
-use nova_daemon::unix::UnixStream;
+use nova_daemon::net::unix::UnixStream;
 use nova_proto::frame::MAX_PAYLOAD;
 use nova_proto::framed::Channel;
 use tokio::io::{AsyncWrite, Interest};
@@ -224,7 +224,7 @@ mod tests {
     use std::future::pending;
 
     use nova_daemon::guest::GuestStream;
-    use nova_daemon::unix::UnixListener;
+    use nova_daemon::net::unix::UnixListener;
     use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
     use super::*;

@@ -38,7 +38,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use nova_audit::{DetailCode, Direction, Reason, RecordKind, Verdict};
 use nova_daemon::guest::{self, ReceiveHelloError};
-use nova_daemon::unix::UnixStream;
+use nova_daemon::net::unix::UnixStream;
 use nova_engine::data::pod_subject;
 use nova_identity::PodCaIssuer;
 use nova_proto::framed::Channel;

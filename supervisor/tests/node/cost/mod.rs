@@ -9,7 +9,7 @@ use std::process::Command;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use nova_testkit::h2::{Event, H2Conn};
+use nova_testkit::http::h2::{Event, H2Conn};
 use nova_testkit::{
     HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RULES, TlsClient, Upstream, read_request, read_response, wait_until,
 };

@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
 
-use nova_testkit::h2::{Event, H2Conn, find_field};
+use nova_testkit::http::h2::{Event, H2Conn, find_field};
 use nova_testkit::{
     HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, Shared, Upstream, issue_cert, read_request, server_config,
 };

@@ -1,6 +1,6 @@
 //! HTTP/2 with prior knowledge inside a tunnel.
 
-use nova_testkit::h2::{self, CANCEL, Event, H2Conn, NO_ERROR};
+use nova_testkit::http::h2::{self, CANCEL, Event, H2Conn, NO_ERROR};
 use nova_testkit::{GuestStream, Node, RULES, Upstream, wait_until, yaml_patch};
 use serde_json::json;
 

@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 
-use nova_testkit::h2::{H2Conn, H2Response};
+use nova_testkit::http::h2::{H2Conn, H2Response};
 use nova_testkit::{GuestStream, HttpResponse, Node, POD_X, boot_token, read_response_with};
 use strum::{EnumIter, IntoEnumIterator};
 

@@ -2,8 +2,8 @@
 
 use std::io::{Read, Write};
 
-use nova_testkit::h2::{Event, H2Conn, find_field};
-use nova_testkit::tls_upstream::{TlsUpstream, server_tls_config};
+use nova_testkit::http::h2::{Event, H2Conn, find_field};
+use nova_testkit::upstream::tls::{TlsUpstream, server_tls_config};
 use nova_testkit::{Node, POD_X, Upstream, issue_cert, read_request};
 
 /// Responds to each request with its request target.

@@ -120,7 +120,7 @@ fn rejects_non_proxy_requests_with_hint() {
     assert!(text.starts_with("HTTP/1.0 200"), "{text}");
 
     // The proxy port itself does not accept HTTP/2.
-    assert_eq!(fixture.node.connect_proxy(POD_X).round_trip(nova_testkit::h2::PREFACE).status, 400);
+    assert_eq!(fixture.node.connect_proxy(POD_X).round_trip(nova_testkit::http::h2::PREFACE).status, 400);
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use nova_testkit::tls_upstream::{LeafCert, TlsUpstream, serve_h2, server_tls_config, uri};
+use nova_testkit::upstream::tls::{LeafCert, TlsUpstream, serve_h2, server_tls_config, uri};
 use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_B, POD_X, Upstream, metrics, pki, wait_until};
 use serde_json::json;
 
@@ -171,7 +171,7 @@ fn cancelled_dials_eject_hung_address() {
     wait_until("the address is ejected", || {
         let stream = client.start();
         std::thread::sleep(std::time::Duration::from_millis(300));
-        client.h2.reset(stream, nova_testkit::h2::CANCEL);
+        client.h2.reset(stream, nova_testkit::http::h2::CANCEL);
         !node.audit_matching(|record| record["dest_skipped"][0]["addr"] == hung.address).is_empty()
     });
 }

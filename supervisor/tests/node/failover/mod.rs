@@ -3,8 +3,8 @@
 mod addresses;
 mod retries;
 
-use nova_testkit::h2::{H2Conn, H2Response};
-use nova_testkit::tls_upstream::{TlsUpstream, server_tls_config};
+use nova_testkit::http::h2::{H2Conn, H2Response};
+use nova_testkit::upstream::tls::{TlsUpstream, server_tls_config};
 use nova_testkit::{GuestStream, HTTPS_PORT, Node, NodeOptions, POD_X, wait_for};
 use serde_json::Value;
 

@@ -3,8 +3,8 @@
 use std::io::Write;
 use std::sync::mpsc;
 
-use nova_testkit::h2::{Event, H2Conn, REFUSED_STREAM};
-use nova_testkit::tls_upstream::{TlsUpstream, server_tls_config};
+use nova_testkit::http::h2::{Event, H2Conn, REFUSED_STREAM};
+use nova_testkit::upstream::tls::{TlsUpstream, server_tls_config};
 use nova_testkit::{HTTPS_PORT, Node, POD_A, POD_X, read_request, wait_until};
 
 use super::{GRPC_PORT, GrpcClient, expect_skipped, message, options, post, start_replica};

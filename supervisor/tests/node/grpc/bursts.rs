@@ -1,6 +1,6 @@
 //! Bursts of tiny DATA frames that stay within the flow control window while the receiver is stalled.
 
-use nova_testkit::h2::{ACK, DATA, Event, H2Conn, PING, encode_frame};
+use nova_testkit::http::h2::{ACK, DATA, Event, H2Conn, PING, encode_frame};
 use nova_testkit::{Node, POD_A, wait_until};
 
 use super::support::{GET, OK_HEAD, WATCH, connect_as_x, head, options, received_heads, serve};

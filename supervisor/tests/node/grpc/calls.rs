@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use nova_testkit::h2::{CANCEL, Event, PROTOCOL_ERROR, find_field};
+use nova_testkit::http::h2::{CANCEL, Event, PROTOCOL_ERROR, find_field};
 use nova_testkit::{Node, POD_A, TIMEOUT, assert_fields, wait_until, yaml_patch};
 use serde_json::json;
 
@@ -63,7 +63,7 @@ fn forwards_only_te_trailers() {
 
     // HTTP/2 allows no other `TE` value (RFC 9113, section 8.2.2).
     for (stream, value) in [(3, "gzip"), (5, "trailers, gzip"), (7, "deflate;q=0.5")] {
-        let mut fields = nova_testkit::h2::request_headers("POST", GET);
+        let mut fields = nova_testkit::http::h2::request_headers("POST", GET);
         fields.extend([("content-type", "application/grpc"), ("te", value)]);
         h2.headers(stream, &fields, true);
         assert_eq!(h2.read_response(stream).reset, Some(PROTOCOL_ERROR), "{value}");
@@ -254,7 +254,7 @@ fn rejects_plaintext_on_grpc_port() {
     let node = Node::start_with(options());
     let mut tcp = TcpStream::connect((node.ip(21), GRPC_PORT)).unwrap();
     tcp.set_read_timeout(Some(TIMEOUT)).unwrap();
-    std::io::Write::write_all(&mut tcp, nova_testkit::h2::PREFACE).unwrap();
+    std::io::Write::write_all(&mut tcp, nova_testkit::http::h2::PREFACE).unwrap();
     let mut response = Vec::new();
     let _ = tcp.read_to_end(&mut response);
     assert!(!response.windows(4).any(|bytes| bytes == b"grpc"), "{response:?}");

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use nova_testkit::h2::{Event, H2Conn, REFUSED_STREAM, find_field};
+use nova_testkit::http::h2::{Event, H2Conn, REFUSED_STREAM, find_field};
 use nova_testkit::{AppLog, Node, POD_A, wait_until};
 
 use super::support::{GET, GRPC_PORT, WATCH, connect_as_x, head, message, options, respond_ok, serve, unary};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use nova_testkit::h2::{DATA, END_HEADERS, Event, H2Conn, HEADERS, PROTOCOL_ERROR, find_field};
+use nova_testkit::http::h2::{DATA, END_HEADERS, Event, H2Conn, HEADERS, PROTOCOL_ERROR, find_field};
 use nova_testkit::{GuestStream, Node, POD_A, has_fields, serve_ok};
 
 use super::support::{
@@ -174,7 +174,7 @@ fn app_protocol_error_fails_only_its_call() {
         |h2, stream| h2.send(DATA, 0, stream, b"x"),
         |h2, _| h2.send(HEADERS, END_HEADERS, 2, &[0x88]),
         |h2, stream| h2.send(HEADERS, END_HEADERS, stream, &[0xff; 20]),
-        |h2, stream| drop(h2.try_send_raw(&nova_testkit::h2::encode_frame(DATA, 0, stream, &[0; 70_000]))),
+        |h2, stream| drop(h2.try_send_raw(&nova_testkit::http::h2::encode_frame(DATA, 0, stream, &[0; 70_000]))),
         |h2, _| h2.send_raw(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"),
         |h2, _| drop(h2.io.stream.shutdown(std::net::Shutdown::Both)),
     ];

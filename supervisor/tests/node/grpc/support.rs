@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use nova_testkit::h2::{Event, H2Conn, H2Response};
+use nova_testkit::http::h2::{Event, H2Conn, H2Response};
 use nova_testkit::{AppLog, GuestStream, Node, NodeOptions, POD_A, TlsClient};
 
 pub(crate) const GRPC_PORT: u16 = 50051;
@@ -27,7 +27,7 @@ pub(crate) fn connect_as_x(node: &Node) -> H2Conn<TlsClient> {
 }
 
 pub(crate) fn head<'a>(path: &'a str, extra: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
-    let mut fields = nova_testkit::h2::request_headers("POST", path);
+    let mut fields = nova_testkit::http::h2::request_headers("POST", path);
     fields.extend([("content-type", "application/grpc"), ("te", "trailers")]);
     fields.extend(extra);
     fields

@@ -6,7 +6,7 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use nova_testkit::h2::{
+use nova_testkit::http::h2::{
     CANCEL, CONTINUATION, DATA, END_HEADERS, ENHANCE_YOUR_CALM, Event, H2Conn, HEADERS, PING, PREFACE, PRIORITY,
     REFUSED_STREAM, RST_STREAM, SETTINGS, WINDOW_UPDATE, encode_frame, find_field, request_headers,
 };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use nova_testkit::h2::{CANCEL, Event, H2Conn, NO_ERROR, request_headers};
+use nova_testkit::http::h2::{CANCEL, Event, H2Conn, NO_ERROR, request_headers};
 use nova_testkit::{
     AppLog, GuestStream, Node, POD_A, TIMEOUT, TlsClient, read_head, read_request, serve_ok, wait_until,
 };
@@ -29,12 +29,12 @@ fn complete_denied_upload(node: &Node) -> Option<H2Conn<TlsClient>> {
     let mut credit = 0;
     while credit < 64 * 1024 {
         let frame = h2.read_frame().unwrap();
-        if frame.kind == nova_testkit::h2::RST_STREAM {
+        if frame.kind == nova_testkit::http::h2::RST_STREAM {
             assert!(is_late(), "{frame:?}");
             return None;
         }
 
-        if (frame.kind, frame.stream) == (nova_testkit::h2::WINDOW_UPDATE, 1) {
+        if (frame.kind, frame.stream) == (nova_testkit::http::h2::WINDOW_UPDATE, 1) {
             credit += u32::from_be_bytes(frame.payload[..4].try_into().unwrap());
         }
     }

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use nova_testkit::h2::PROTOCOL_ERROR;
+use nova_testkit::http::h2::PROTOCOL_ERROR;
 use nova_testkit::{Node, POD_A, read_request};
 
 use super::support::{connect_as_x, head_with, is_malformed, options, start_connected};

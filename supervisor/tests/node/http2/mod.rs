@@ -2,6 +2,7 @@
 
 mod floods;
 mod flow_control;
+mod h2spec;
 mod malformed;
 mod requests;
 mod responses;

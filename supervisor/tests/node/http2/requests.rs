@@ -2,7 +2,7 @@
 
 use std::io::{Read, Write};
 
-use nova_testkit::h2::{Event, H2Conn, H2Response, PREFACE, request_headers};
+use nova_testkit::http::h2::{Event, H2Conn, H2Response, PREFACE, request_headers};
 use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, assert_fields, read_request, read_response, yaml_patch};
 use serde_json::json;
 

@@ -3,8 +3,8 @@
 use std::io::{self, Read, Write};
 use std::time::Duration;
 
-use nova_testkit::h2::{Event, H2Conn, H2Response, find_field};
-use nova_testkit::tls_upstream::{TlsUpstream, server_tls_config};
+use nova_testkit::http::h2::{Event, H2Conn, H2Response, find_field};
+use nova_testkit::upstream::tls::{TlsUpstream, server_tls_config};
 use nova_testkit::{
     GuestStream, Node, NodeOptions, POD_A, POD_X, assert_fields, has_fields, issue_cert, read_request,
     read_response_with,

@@ -4,7 +4,7 @@
 
 use std::io::{Read, Write};
 
-use nova_testkit::h2::{
+use nova_testkit::http::h2::{
     DATA, END_HEADERS, END_STREAM, Event, H2Conn, H2Response, HEADERS, PREFACE, PROTOCOL_ERROR, encode_frame,
     request_headers,
 };

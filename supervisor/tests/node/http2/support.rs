@@ -2,7 +2,7 @@
 
 use std::net::TcpStream;
 
-use nova_testkit::h2::{H2Conn, H2Response, PROTOCOL_ERROR, request_headers};
+use nova_testkit::http::h2::{H2Conn, H2Response, PROTOCOL_ERROR, request_headers};
 use nova_testkit::{HTTPS_PORT, Node, NodeOptions, TlsClient, dial};
 use serde_json::json;
 

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use nova_testkit::h2::{CANCEL, END_HEADERS, END_STREAM, Event, HEADERS, NO_ERROR, encode_frame, request_headers};
+use nova_testkit::http::h2::{
+    CANCEL, END_HEADERS, END_STREAM, Event, HEADERS, NO_ERROR, encode_frame, request_headers,
+};
 use nova_testkit::{
     AppLog, GuestStream, Node, POD_A, assert_fields, has_fields, hpack_encode, read_request, wait_until, yaml_patch,
 };

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::{Command, Output};
 
-use nova_testkit::pair::{SecondSupervisor, read_config};
+use nova_testkit::node::pair::{SecondSupervisor, read_config};
 use nova_testkit::programs::stdout_stderr;
 use nova_testkit::{Node, POD_X, supervisor_binary, wait_until};
 use serde_json::Value;

@@ -8,11 +8,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use nova_testkit::namespaces::enter_netns_with_loopback;
-use nova_testkit::pair::SecondSupervisor;
+use nova_testkit::node::pair::SecondSupervisor;
+use nova_testkit::node::svids;
 use nova_testkit::vault::Vault;
 use nova_testkit::{
     HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RAW_PORT, RULES, TIMEOUT, boot_token, dial, encode_hello,
-    guest_socket, svids, wait_until, wait_until_within,
+    guest_socket, wait_until, wait_until_within,
 };
 use serde_json::json;
 

@@ -9,8 +9,8 @@ use std::{fs, thread};
 
 use nix::sys::signal::Signal;
 use nova_testkit::namespaces::enter_netns_with_loopback;
-use nova_testkit::pair::SecondSupervisor;
-use nova_testkit::relay::TestRelay;
+use nova_testkit::node::pair::SecondSupervisor;
+use nova_testkit::node::relay::TestRelay;
 use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, TlsClient, Upstream, client_config, dial, wait_until};
 use serde_json::json;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io::Write;
 use std::net::TcpStream;
 
-use nova_testkit::relay::TestRelay;
+use nova_testkit::node::relay::TestRelay;
 use nova_testkit::{HTTPS_PORT, Node, TIMEOUT, TlsClient, read_response};
 use serde_json::Value;
 

@@ -25,10 +25,10 @@ fn is_served(node: &Node, pem: &str, name: &str) -> bool {
 
 #[test]
 fn delivers_ca_before_first_svid() {
-    let (agent, _dir, identity) = crate::svids::start_agent();
+    let (agent, _dir, identity) = crate::identity::status::start_agent();
     let node = Node::start_with(NodeOptions { identity, ..options() });
     let selector = format!("nova:pod_uid:{POD_X}");
-    let id = crate::svids::spiffe_id("x");
+    let id = crate::identity::status::spiffe_id("x");
     let _upstream = start_upstream(&node, INTERCEPTED_HOST);
     agent.set_svids(&selector, &[]);
     node.edit_endpoint("x", json!({"generation": 2}));

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::sync::Arc;
 
 use nova_engine::data::{EgressTarget, NodeData, UpstreamTls};
-use nova_testkit::h2::H2Conn;
+use nova_testkit::http::h2::H2Conn;
 use nova_testkit::{Node, NodeOptions, POD_X, Shared, Upstream, read_response, yaml_patch};
 use serde_json::json;
 

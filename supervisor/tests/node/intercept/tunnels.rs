@@ -412,7 +412,7 @@ fn authorizes_each_http2_stream() {
     let tls = connect_tls(&node, &config, INTERCEPTED_HOST).unwrap();
     assert_eq!(tls.conn.alpn_protocol(), Some(&b"h2"[..]));
 
-    let mut client = nova_testkit::h2::H2Conn::client(tls);
+    let mut client = nova_testkit::http::h2::H2Conn::client(tls);
     let cases = [
         (1, "GET", "/v1/a", "look.test:9443", 200),
         (3, "GET", "/admin", "look.test:9443", 403),

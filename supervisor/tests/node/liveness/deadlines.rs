@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::time::Duration;
 
-use nova_testkit::h2::{CANCEL, ENHANCE_YOUR_CALM, H2Conn, RST_STREAM, encode_frame};
+use nova_testkit::http::h2::{CANCEL, ENHANCE_YOUR_CALM, H2Conn, RST_STREAM, encode_frame};
 use nova_testkit::{Node, POD_A};
 
 use super::support::{Channel, RPC, SLOW, options, serve_grpc};

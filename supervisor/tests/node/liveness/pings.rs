@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use nova_testkit::h2::CANCEL;
+use nova_testkit::http::h2::CANCEL;
 use nova_testkit::programs::{GrpcApp, go_clients};
 use nova_testkit::{Node, NodeOptions, POD_A, Upstream, wait_until};
 

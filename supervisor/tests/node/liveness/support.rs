@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use nova_testkit::h2::{Event, H2Conn, find_field};
+use nova_testkit::http::h2::{Event, H2Conn, find_field};
 use nova_testkit::{GuestStream, Node, NodeOptions, POD_X, Upstream, read_head};
 
 pub(super) const RPC: &str = "service-a.t.nova:50051";

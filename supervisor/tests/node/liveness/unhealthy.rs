@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use nova_testkit::h2::{NO_ERROR, request_headers};
+use nova_testkit::http::h2::{NO_ERROR, request_headers};
 use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, TlsClient, read_request, wait_until};
 use serde_json::json;
 

@@ -3,7 +3,7 @@
 use nova_proto::control::Reload;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::supervisor_ack::Kind;
-use nova_testkit::fake_agent::{self, FakeNodeAgent};
+use nova_testkit::node::fake_agent::{self, FakeNodeAgent};
 use nova_testkit::{EndpointSource, Node, NodeOptions, wait_until};
 
 use super::support::{connect, options, start_echo};

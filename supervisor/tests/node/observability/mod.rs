@@ -2,6 +2,8 @@
 //!
 //! A query with a wrong metric or label succeeds with an empty result, so these tests require data.
 
+mod logging;
+mod metrics;
 mod stack;
 
 use std::collections::BTreeSet;

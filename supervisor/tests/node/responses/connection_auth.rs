@@ -5,8 +5,8 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::sync::mpsc;
 
-use nova_testkit::h2::{Event, H2Conn, find_field};
-use nova_testkit::tls_upstream::{TlsUpstream, server_tls_config};
+use nova_testkit::http::h2::{Event, H2Conn, find_field};
+use nova_testkit::upstream::tls::{TlsUpstream, server_tls_config};
 use nova_testkit::{
     GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, TIMEOUT, Upstream, header, read_request,
     read_response_with,

@@ -3,8 +3,8 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use nova_testkit::h2::{Event, H2Conn};
-use nova_testkit::tls_upstream::{TlsServer, TlsUpstream};
+use nova_testkit::http::h2::{Event, H2Conn};
+use nova_testkit::upstream::tls::{TlsServer, TlsUpstream};
 use nova_testkit::{HTTPS_PORT, Node, POD_A, POD_X, Upstream, header, read_head, read_response, read_response_with};
 
 use super::support::{pseudo_headers, start, start_api_host};

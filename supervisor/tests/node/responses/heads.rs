@@ -1,7 +1,7 @@
 //! Enforcement of `max_header_bytes` and the head timeout on HTTP/1.1 and HTTP/2 responses.
 
-use nova_testkit::h2::{self, Event, H2Conn};
-use nova_testkit::tls_upstream::{serve_h1, serve_h2};
+use nova_testkit::http::h2::{self, Event, H2Conn};
+use nova_testkit::upstream::tls::{serve_h1, serve_h2};
 use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, assert_fields, read_request};
 use serde_json::json;
 

@@ -1,7 +1,7 @@
 //! Fallback to HTTP/1.1 for hosts with a broken HTTP/2 implementation.
 
-use nova_testkit::h2::{Event, GOAWAY, H2Conn};
-use nova_testkit::tls_upstream::{TlsUpstream, serve_h1};
+use nova_testkit::http::h2::{Event, GOAWAY, H2Conn};
+use nova_testkit::upstream::tls::{TlsUpstream, serve_h1};
 use nova_testkit::{Node, POD_B, POD_X, RULES};
 
 use super::support::{ALPN_H2_FIRST, proxy_request, pseudo_headers, start, start_api_host};
@@ -39,7 +39,7 @@ fn start_broken_h2_host(node: &Node, fault: (&'static str, &'static str)) -> Tls
             }
 
             h2.headers(stream, &[(":status", "200"), fault], false);
-            let _ = h2.try_send_raw(&nova_testkit::h2::encode_frame(0, 1, stream, b"fine"));
+            let _ = h2.try_send_raw(&nova_testkit::http::h2::encode_frame(0, 1, stream, b"fine"));
         }
     })
 }

@@ -4,8 +4,8 @@ use std::io::{Read, Write};
 use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex};
 
-use nova_testkit::h2::{Event, find_field};
-use nova_testkit::tls_upstream::serve_h2;
+use nova_testkit::http::h2::{Event, find_field};
+use nova_testkit::upstream::tls::serve_h2;
 use nova_testkit::{GuestStream, HTTPS_PORT, Node, POD_A, POD_X, Upstream, dial, read_head, read_request};
 
 use super::support::{PLAIN_PORT, start, start_api_host};

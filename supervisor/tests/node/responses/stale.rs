@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use nova_testkit::h2::{Event, GOAWAY, H2Conn};
-use nova_testkit::tls_upstream::TlsUpstream;
+use nova_testkit::http::h2::{Event, GOAWAY, H2Conn};
+use nova_testkit::upstream::tls::TlsUpstream;
 use nova_testkit::{
     GuestStream, HTTPS_PORT, Node, POD_A, POD_X, RULES, Upstream, read_request, read_response, yaml_patch,
 };

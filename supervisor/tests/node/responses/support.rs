@@ -1,6 +1,6 @@
 //! Shared fixtures: a node whose service-a has a port in each mode, and helpers for HTTP/1.1 and HTTP/2 egress.
 
-use nova_testkit::tls_upstream::{TlsServer, TlsUpstream, UpstreamConn, server_tls_config};
+use nova_testkit::upstream::tls::{TlsServer, TlsUpstream, UpstreamConn, server_tls_config};
 use nova_testkit::{GuestStream, HttpResponse, Node, NodeOptions, issue_cert};
 use serde_json::json;
 

@@ -137,7 +137,7 @@ fn sends_dns_queries_from_workload_address() {
     let resolver = "servers = [\"NET.53:5353\"]\nbind = \"workload\"\ntimeout = \"60s\"";
     let fixture = Fixture::start(NodeOptions { resolver, ..support::options() });
     let server = UdpSocket::bind(fixture.node.addr(53, 5353)).unwrap();
-    server.set_read_timeout(Some(nova_testkit::fake_agent::SESSION_TIMEOUT)).unwrap();
+    server.set_read_timeout(Some(nova_testkit::node::fake_agent::SESSION_TIMEOUT)).unwrap();
     let mut link = fixture.node.connect_proxy(POD_X);
     link.send("CONNECT a.dns.test:8080 HTTP/1.1\r\nHost: x\r\n\r\n");
     assert_eq!(server.recv_from(&mut [0; 512]).unwrap().1.ip().to_string(), fixture.node.ip(11));

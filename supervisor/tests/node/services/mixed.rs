@@ -5,11 +5,13 @@ use std::net::TcpStream;
 
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Pod, ReplicaUpdate, ServiceUpdate};
-use nova_testkit::fake_agent::replica_entry;
 use nova_testkit::metrics::get_from;
 use nova_testkit::namespaces::enter_netns_with_loopback;
-use nova_testkit::{HTTPS_PORT, NodeOptions, POD_A, RAW_PORT, Upstream};
-use nova_testkit::{client_hello, decision_input, dial, read_response_with, serve_echo};
+use nova_testkit::node::fake_agent::replica_entry;
+use nova_testkit::{
+    HTTPS_PORT, NodeOptions, POD_A, RAW_PORT, Upstream, client_hello, decision_input, dial, read_response_with,
+    serve_echo,
+};
 
 use super::{Fixture, ORDER, service};
 

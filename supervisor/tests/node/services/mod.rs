@@ -12,8 +12,8 @@ use std::io::Read;
 
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Pod, Service, ServiceAddress, ServiceBackend, ServiceUpdate};
-use nova_testkit::fake_agent::{self, FakeNodeAgent, Session};
-use nova_testkit::tls_upstream::{TlsUpstream, server_tls_config};
+use nova_testkit::node::fake_agent::{self, FakeNodeAgent, Session};
+use nova_testkit::upstream::tls::{TlsUpstream, server_tls_config};
 use nova_testkit::{EndpointSource, GuestStream, HTTPS_PORT, Node, NodeOptions, POD_X, wait_until};
 use tokio::runtime::Runtime;
 

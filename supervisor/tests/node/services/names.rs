@@ -2,8 +2,9 @@
 
 use nova_proto::control::ServiceUpdate;
 use nova_proto::control::endpoint_update::Op;
-use nova_testkit::tls_upstream::TlsUpstream;
-use nova_testkit::{HTTPS_PORT, NodeOptions, POD_A, POD_X, Upstream, fake_agent, header, wait_until};
+use nova_testkit::node::fake_agent;
+use nova_testkit::upstream::tls::TlsUpstream;
+use nova_testkit::{HTTPS_PORT, NodeOptions, POD_A, POD_X, Upstream, header, wait_until};
 
 use super::{Fixture, ORDER, external_name, get, service};
 use crate::names::support::start_echo;

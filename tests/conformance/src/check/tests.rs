@@ -246,7 +246,7 @@ fn checks_replica_updates() {
     let cases = [(0, "t/a", "10.0.0.1", true), (1, "t/a", "10.0.0.1", false), (0, "a", "10.0.0.1", false)];
     for (slot, workload, address, is_valid) in cases.into_iter().chain([(0, "t/a", "0.0.0.0", false)]) {
         let mut agent = FakeAgent::new();
-        let update = agent.update(nova_testkit::fake_agent::replicas(&[(workload, &[address])]));
+        let update = agent.update(nova_testkit::node::fake_agent::replicas(&[(workload, &[address])]));
         agent.checker.on_update(agent.at, slot, &update);
         assert_eq!(!agent.violations().contains(&Rule::ValidReplicas), is_valid, "{slot} {workload} {address}");
     }

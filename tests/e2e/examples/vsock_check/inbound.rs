@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use nova_daemon::guest::{GuestSocket, GuestStream, ReceiveHelloError, VsockListener, receive};
-use nova_daemon::unix::UnixStream;
+use nova_daemon::net::unix::UnixStream;
 use nova_proto::hello::{Hello, HelloKind};
 use nova_supervisor::endpoint::table::EndpointTable;
 use tokio::sync::mpsc;

@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use nova_programs::block_on;
+use nova_testkit::SupervisorConfig;
+use nova_testkit::node::svids;
 use nova_testkit::pki::Ca;
-use nova_testkit::{SupervisorConfig, svids};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 

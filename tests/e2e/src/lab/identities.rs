@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use nova_testkit::node::svids;
 use nova_testkit::pki::{Ca, PemIdentity};
 use nova_testkit::spire::{Spire, SpireOptions};
-use nova_testkit::svids;
 
 use super::files::Workload;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use nova_testkit::admin;
+use nova_testkit::node::admin;
 use nova_testkit::programs::log_tail;
 use serde_json::Value;
 

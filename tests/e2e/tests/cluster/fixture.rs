@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use nova_identity::DevCa;
 use nova_testkit::namespaces::ip;
+use nova_testkit::node::svids;
 use nova_testkit::programs::{KillOnDrop, combined_output, go_clients, try_run};
-use nova_testkit::{SupervisorConfig, issue_cert, svids, wait_for, wait_until, workspace_binary};
+use nova_testkit::{SupervisorConfig, issue_cert, wait_for, wait_until, workspace_binary};
 use serde_json::{Value, json};
 
 use super::load::Load;
@@ -217,7 +218,7 @@ impl Cluster {
     /// Sends a request to a supervisor's admin socket. Returns null if it is not running.
     pub(super) fn query(&self, node: u8, op: &str) -> Value {
         let socket = self.path(&format!("n{node}/admin.sock"));
-        nova_testkit::admin::send_request(&socket, &json!({"op": op})).unwrap_or_default()
+        nova_testkit::node::admin::send_request(&socket, &json!({"op": op})).unwrap_or_default()
     }
 
     pub(super) fn metrics(&self, node: u8) -> String {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_daemon::admin::{encode_response, parse_request, to_json};
-use nova_daemon::unix::{UnixListener, UnixStream};
+use nova_daemon::net::unix::{UnixListener, UnixStream};
 use nova_proto::admin::{AdminError, ErrorCode, Problem, ProblemCode, Readiness, ReadinessCheck};
 use nova_proto::phase::PhaseReason;
 use serde_json::Value;

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use nix::sys::stat::{Mode, umask};
 use nova_daemon::file_watch::{self, FileWatcher};
-use nova_daemon::watchdog;
+use nova_daemon::process::watchdog;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::JoinSet;
 
@@ -95,7 +95,7 @@ async fn start(options: &mut RunOptions) -> Result<(fs::File, StartedNode), RunE
     nova_daemon::process::check_files_on_hangup().map_err(RunError::Signals)?;
 
     // Each process of a guest takes a descriptor.
-    nova_daemon::privileges::raise_file_limit().map_err(RunError::FileLimit)?;
+    nova_daemon::process::privileges::raise_file_limit().map_err(RunError::FileLimit)?;
 
     // Start watching before the first read, so that no change is missed.
     let mut watcher = FileWatcher::default();

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use nova_daemon::unix::UnixStream;
+use nova_daemon::net::unix::UnixStream;
 use nova_proto::container::Message;
 use tokio::io::WriteHalf;
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use nova_daemon::guest::{DialError, GuestStream, open};
-use nova_daemon::pod_socket::{find_in, open_dir};
+use nova_daemon::net::pod_socket::{find_in, open_dir};
 use nova_kata::shim::GuestLocation;
 use nova_proto::hello::HelloKind;
 use nova_proto::ids::{BootToken, PodUid};

@@ -10,7 +10,7 @@ use std::time::Duration;
 use nix::sys::signal::Signal::SIGKILL;
 use nova_daemon::clock::ClockSteps;
 use nova_daemon::guest::{DialError, GuestStream};
-use nova_daemon::unix::{UnixListener, UnixStream};
+use nova_daemon::net::unix::{UnixListener, UnixStream};
 use nova_proto::container::{Message, MessageReader, WindowSize};
 use tokio::io::{ReadHalf, WriteHalf, split};
 use tokio::sync::{Notify, mpsc, watch};

@@ -4,7 +4,7 @@ use std::future::pending;
 use std::io;
 use std::time::Duration;
 
-use nova_daemon::unix::UnixStream;
+use nova_daemon::net::unix::UnixStream;
 use nova_proto::container::{Message, MessageReader, WindowSize};
 use tokio::io::{ReadHalf, WriteHalf, split};
 use tokio::sync::{Notify, mpsc, watch};

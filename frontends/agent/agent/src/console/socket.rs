@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use nova_daemon::unix::{UnixListener, UnixStream};
+use nova_daemon::net::unix::{UnixListener, UnixStream};
 
 const SOCKET: &str = "console.sock";
 const NEW_SOCKET: &str = "console.sock.new";

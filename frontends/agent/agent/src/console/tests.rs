@@ -4,7 +4,7 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use nova_daemon::unix::{UnixListener, UnixStream};
+use nova_daemon::net::unix::{UnixListener, UnixStream};
 use nova_proto::container::{Message, MessageReader, WindowSize};
 use nova_proto::hello::{Hello, HelloKind, HelloStatus};
 use nova_proto::link::{CONSOLE_PORT, hybrid_connect};

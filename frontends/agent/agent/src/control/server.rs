@@ -7,7 +7,7 @@ use std::time::Duration;
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
-use nova_daemon::unix::{UnixListener, UnixStream};
+use nova_daemon::net::unix::{UnixListener, UnixStream};
 use nova_model::WorkloadRef;
 use nova_proto::control::supervisor_ack::Kind;
 use nova_proto::control::supervisor_control_server::{SupervisorControl, SupervisorControlServer};

@@ -18,7 +18,7 @@ use std::time::Duration;
 use clap::Args;
 use nova_daemon::backoff::Backoff;
 use nova_daemon::error_chain;
-use nova_daemon::grpc::UnixConnector;
+use nova_daemon::net::grpc::UnixConnector;
 use nova_proto::node::node_control_client::NodeControlClient;
 use nova_proto::node::node_report::Kind;
 use nova_proto::node::{Applied, Node, NodeReport};

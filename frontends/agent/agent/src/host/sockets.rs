@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use nova_daemon::files::parent_dir;
-use nova_daemon::unix::{UnixListener, UnixStream};
+use nova_daemon::net::unix::{UnixListener, UnixStream};
 use tokio::task::JoinSet;
 
 /// Delay after a failed accept, which usually means that file descriptors are exhausted.

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use nova_daemon::unix::{UnixListener, UnixStream};
+use nova_daemon::net::unix::{UnixListener, UnixStream};
 
 /// Connects the shared supervisors and the proxy to SPIRE's admin socket. SPIRE attests the agent's pod as its delegate;
 /// it could not attest the supervisors, which run outside any pod.

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use nova_daemon::pod_socket;
+use nova_daemon::net::pod_socket;
 use nova_daemon::sys::Socket;
 use nova_proto::broker::BrokerError;
 use nova_proto::ids::PodUid;

@@ -11,10 +11,10 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nova_daemon::peer;
+use nova_daemon::net::peer;
+use nova_daemon::net::unix::UnixListener;
 use nova_daemon::pressure::AcceptPressure;
 use nova_daemon::sys::Socket;
-use nova_daemon::unix::UnixListener;
 use nova_proto::broker::{BrokerError, BrokerRequest, MAX_REQUEST_LEN, encode_response};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 use tokio::io::Interest;

@@ -238,7 +238,8 @@ fn landlock() -> Outcome {
 }
 
 fn dns_servers() -> Outcome {
-    let servers = nova_daemon::resolv_conf::name_servers(&fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
+    let servers =
+        nova_daemon::net::resolv_conf::name_servers(&fs::read_to_string("/etc/resolv.conf").unwrap_or_default());
     if servers.is_empty() {
         return problem("only the names in /etc/hosts resolve", "add a nameserver line to /etc/resolv.conf");
     }

@@ -1,4 +1,4 @@
-//! Runs on hand-written audit records. `frontends/local/cli/tests/grants.rs` uses a real node.
+//! Runs on hand-written audit records. `frontends/local/cli/tests/grants/mod.rs` uses a real node.
 
 use std::fs::File;
 use std::path::Path;

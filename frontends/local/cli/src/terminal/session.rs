@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use nix::sys::signal::Signal::{self, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGWINCH};
 use nova_agent::console;
-use nova_daemon::unix::UnixStream;
+use nova_daemon::net::unix::UnixStream;
 use nova_local::home::Home;
 use nova_local_api::{Attach, Console, ErrorCode, State, WaitCondition, Workload};
 use nova_local_client::{OutOfMemoryError, check_boot};

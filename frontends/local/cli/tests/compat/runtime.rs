@@ -11,7 +11,7 @@ use nova_testkit::{wait_for_within, wait_until};
 use serde_json::{Value, json};
 
 use crate::common::{Host, Output, TIMEOUT};
-use crate::registry::Registry;
+use crate::images::registry::Registry;
 
 const NAME: &str = "app";
 const PUBLISHED_PORT: u16 = 18080;

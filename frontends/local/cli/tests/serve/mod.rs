@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::build::install_builder;
 use crate::common::{Host, mount};
 use crate::images::image_with;
-use crate::registry::Registry;
+use crate::images::registry::Registry;
 use crate::tutorial::load;
 
 /// Every scenario calls this host, and is denied `other.example.com`.

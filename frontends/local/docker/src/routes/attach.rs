@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use axum::response::{IntoResponse, Response};
 use nova_agent::console::LogReader;
-use nova_daemon::unix::UnixStream;
+use nova_daemon::net::unix::UnixStream;
 use nova_local_api::Attach;
 use nova_proto::container::{Message, MessageReader, WindowSize};
 use tokio::io::ReadHalf;

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use axum::response::{IntoResponse, Response};
 use bollard_stubs::models::{ExecConfig, ExecInspectResponse, ExecStartConfig, ProcessConfig};
-use nova_daemon::unix::UnixStream;
+use nova_daemon::net::unix::UnixStream;
 use nova_local::compat::Refusal;
 use nova_proto::container::{Message, MessageReader, Process, WindowSize};
 use tokio::io::ReadHalf;

@@ -37,7 +37,7 @@ use std::sync::Arc;
 use nova_agent::Agent;
 use nova_agent::host::sockets::SocketError;
 use nova_daemon::logging::LoggingError;
-use nova_daemon::unix::UnixListener;
+use nova_daemon::net::unix::UnixListener;
 use nova_local::home::{Home, StateError};
 use nova_local::{pid_file, records};
 use nova_local_api::Workload;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::unistd::geteuid;
-use nova_daemon::unix::{UnixListener, UnixStream};
+use nova_daemon::net::unix::{UnixListener, UnixStream};
 use nova_local_api::{Create, Error, ErrorCode, Greeting, MAX_REQUEST_LEN, OpenFiles, OpenForward, Request, Watch};
 use nova_proto::admin::Response;
 use serde::Serialize;

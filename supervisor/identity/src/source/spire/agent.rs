@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use nova_daemon::backoff::Backoff;
-use nova_daemon::grpc::UnixConnector;
+use nova_daemon::net::grpc::UnixConnector;
 use nova_supervisor_config::SpireConfig;
 use spire_api::pb::spire::api::agent::delegatedidentity::v1::delegated_identity_client::DelegatedIdentityClient;
 use spire_api::pb::spire::api::agent::delegatedidentity::v1::{
