@@ -182,8 +182,13 @@ impl ImageStore {
         BlobCache::lock(self.dir.join(BLOBS))
     }
 
-    /// Deletes the blobs of at least `min_age` that no image needs. Does nothing while a [`BlobCache`] exists.
+    /// Deletes the blobs of at least `min_age` that no image needs, unless a [`BlobCache`] exists. Also deletes the
+    /// files of interrupted pulls.
     pub fn collect_garbage(&self, min_age: Duration) -> io::Result<()> {
+        if self.dir.join("tmp").exists() {
+            self.remove_abandoned_staging(&self.lock()?)?;
+        }
+
         blobs::collect_garbage(&self.dir.join(BLOBS), min_age, || {
             let mut used = Vec::new();
             for id in self.ids()? {
@@ -231,7 +236,14 @@ impl ImageStore {
 
     /// Creates a staging directory, and deletes those whose builders have died.
     pub fn stage(&self) -> io::Result<Staging> {
-        let _lock = self.lock()?;
+        let lock = self.lock()?;
+        self.remove_abandoned_staging(&lock)?;
+
+        let dir = TempDir::new_in(self.dir.join("tmp"))?;
+        Ok(Staging { _lock: lock_dir(dir.path())?, dir })
+    }
+
+    fn remove_abandoned_staging(&self, _store_lock: &File) -> io::Result<()> {
         for entry in fs::read_dir(self.dir.join("tmp"))? {
             let path = entry?.path();
             if File::open(&path).is_ok_and(|entry| entry.try_lock().is_ok()) {
@@ -240,8 +252,7 @@ impl ImageStore {
             }
         }
 
-        let dir = TempDir::new_in(self.dir.join("tmp"))?;
-        Ok(Staging { _lock: lock_dir(dir.path())?, dir })
+        Ok(())
     }
 
     /// Adds an image from the `archive` of its [flattened](crate::flatten) layers. The caller has verified that `id` is

@@ -22,6 +22,7 @@ use crate::{node, output, progress};
 
 /// The width that the other columns leave.
 const MAX_NAME_WIDTH: usize = 46;
+const MAX_JOB_ERROR_CHARS: usize = 1000;
 
 #[derive(clap::Args)]
 pub(crate) struct PullArgs {
@@ -92,7 +93,10 @@ pub(crate) fn unpack(job: &Job) -> anyhow::Result<ExitCode> {
     let output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
 
     let Err(error) = job.run(io::stdin().lock(), output) else { return Ok(ExitCode::SUCCESS) };
-    writeln!(io::stderr(), "{error}")?;
+
+    // The message may quote a layer. It must fit in the pipe, which the parent reads only after the output has ended.
+    let message = error.to_string();
+    writeln!(io::stderr(), "{message:.MAX_JOB_ERROR_CHARS$}")?;
     Ok(ExitCode::from(EXIT_INVALID))
 }
 

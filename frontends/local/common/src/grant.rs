@@ -87,10 +87,10 @@ pub fn parse(text: &str) -> Result<Grant, GrantError> {
 
 /// Checks a grant that did not come from [`parse`].
 pub fn validate(grant: &Grant) -> Result<(), GrantError> {
-    if let Destination::Host(name) = &grant.to {
-        if parse_destination(name)? != grant.to {
-            return Err(GrantError::NotCanonical { name: name.to_owned() });
-        }
+    if let Destination::Host(name) = &grant.to
+        && parse_destination(name)? != grant.to
+    {
+        return Err(GrantError::NotCanonical { name: name.to_owned() });
     }
 
     check(grant)

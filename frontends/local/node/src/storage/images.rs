@@ -16,6 +16,8 @@ use super::lock::StateLock;
 pub(super) enum ImageError {
     #[error("workload {workload} uses it; {}", hints::remove_first(.workload))]
     InUse { workload: String },
+    #[error("the name now refers to another image; see `nova images`")]
+    Retagged,
     #[error("failed to remove image {}: {cause}", short_id(.image))]
     Delete { image: ImageDigest, cause: io::Error },
     #[error("failed to delete unused layers: {0}")]
@@ -30,8 +32,13 @@ pub(super) fn remove(home: &Home, RemoveImage { image, name }: RemoveImage) -> R
     let _lock = StateLock::acquire(home)?;
     let store = home.images();
 
+    let names = store.names()?;
+    if name.as_ref().and_then(|name| names.get(name)).is_some_and(|named| named.id != image) {
+        return Err(ImageError::Retagged);
+    }
+
     if let Some(name) = name
-        && store.names()?.iter().any(|(other, named)| named.id == image && *other != name)
+        && names.iter().any(|(other, named)| named.id == image && *other != name)
     {
         store.edit_names(|names| names.retain(|other, named| named.id != image || *other != name))?;
         return Ok(ImageRemoval::Untagged);
@@ -76,7 +83,7 @@ fn delete(home: &Home, image: &ImageDigest) -> Result<(), ImageError> {
 impl From<ImageError> for Error {
     fn from(error: ImageError) -> Self {
         match error {
-            ImageError::InUse { .. } => Self::new(ErrorCode::FailedPrecondition, error),
+            ImageError::InUse { .. } | ImageError::Retagged => Self::new(ErrorCode::FailedPrecondition, error),
             _ => Self::new(ErrorCode::Internal, error),
         }
     }

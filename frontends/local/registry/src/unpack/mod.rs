@@ -5,7 +5,8 @@
 //! ```
 //!
 //! Each step in brackets has a jail of its own. The first two are [jobs](Job) of the hidden command `nova unpack`.
-//! They can write only to a pipe, so this process still checks every digest and the floor of free space.
+//! They can write only to a pipe, so this process still checks every digest, and the floor of free space for what it
+//! writes. It does trust the second job to report the size of the unpacked image.
 
 mod job;
 mod process;

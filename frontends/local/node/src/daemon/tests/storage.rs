@@ -11,6 +11,7 @@ use nova_local_api::{
     ReleaseVolumes, RemoveImage, RemoveProfile, RemoveVolume, WorkloadSpec,
 };
 use nova_profile::Profile;
+use nova_proto::ids::ImageDigest;
 use serde_json::json;
 
 use super::fixture::{TestNode, image_id, job, removal};
@@ -41,6 +42,29 @@ fn image_goes_with_its_last_name() {
     assert_eq!(node.call(RemoveImage { image: image_id(), name: Some("a:1".into()) }), ImageRemoval::Untagged);
     assert_eq!(node.call(RemoveImage { image: image_id(), name: Some("b:1".into()) }), ImageRemoval::Deleted);
     assert!(node.home.images().ids().unwrap().is_empty());
+}
+
+#[test]
+fn keeps_image_whose_name_has_moved() {
+    let node = TestNode::new();
+    let other = NamedImage { id: ImageDigest::new(format!("sha256:{}", "01".repeat(32))).unwrap(), stamp: None };
+    node.home.images().edit_names(|names| _ = names.insert("a:1".into(), other)).unwrap();
+
+    let call = RemoveImage { image: image_id(), name: Some("a:1".into()) };
+    assert_eq!(node.error_code(call), ErrorCode::FailedPrecondition);
+    assert_eq!(node.home.images().ids().unwrap(), [image_id()]);
+}
+
+#[test]
+fn prunes_only_interrupted_pulls() {
+    let node = TestNode::new();
+    let running = node.home.images().stage().unwrap();
+    let interrupted = running.path().with_file_name("interrupted");
+    fs::create_dir(&interrupted).unwrap();
+
+    node.call(PruneImages { dangling: false });
+    assert!(running.path().exists());
+    assert!(!interrupted.exists());
 }
 
 #[test]
