@@ -74,7 +74,7 @@ impl<'a> Builder<'a> {
         let workload = created.workload.clone();
         let mut builder = Self { node, workload, socket: PathBuf::new(), main: None, _cache_lock: lock };
 
-        log.follow(denials.follow(&builder.workload)?);
+        log.follow(denials.follow(&builder.workload));
         builder.boot(log).map_err(|cause| BuilderError::Start { cause: Box::new(cause) })?;
         Ok(builder)
     }

@@ -1,6 +1,6 @@
 //! The output of a build, without the control sequences with which a step could alter the terminal.
 
-use std::io::{self, Write};
+use std::io::Write;
 use std::time::{Duration, Instant};
 
 use nova_local_api::Workload;
@@ -23,7 +23,7 @@ pub struct BuildOutput<'a> {
 /// Describes the calls of a builder that the policy has denied.
 pub trait DenialReporter: Send + Sync {
     /// Starts to follow the denials of a builder that has yet to boot.
-    fn follow(&self, builder: &Workload) -> io::Result<DenialFeed>;
+    fn follow(&self, builder: &Workload) -> DenialFeed;
 
     /// Returns the summary for a builder that has been removed. It may be empty.
     fn summarize(&self, builder: &Workload) -> String;

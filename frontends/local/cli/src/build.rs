@@ -200,9 +200,9 @@ fn write_id(real: &Path, image: &Image) -> io::Result<()> {
 }
 
 impl DenialReporter for AuditedDenials {
-    fn follow(&self, builder: &Workload) -> io::Result<DenialFeed> {
-        let mut notices = DenialNotices::open(&self.0, builder).map_err(io::Error::other)?;
-        Ok(Box::new(move || notices.poll()))
+    fn follow(&self, builder: &Workload) -> DenialFeed {
+        let mut notices = DenialNotices::open(&self.0, builder);
+        Box::new(move || notices.poll())
     }
 
     fn summarize(&self, builder: &Workload) -> String {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use nova_audit::{Field, Phase, Reason, Verdict};
 use nova_daemon::audit::LogReader;
-use nova_local::admin::Instance;
+use nova_local::admin::{self, Instance};
 use nova_local::home::Home;
 use nova_local_api::Workload;
 use nova_proto::admin::supervisor::Request;
@@ -38,9 +38,10 @@ pub(crate) struct NoticePrinter {
 }
 
 impl DenialNotices {
-    pub(crate) fn open(home: &Home, workload: &Workload) -> anyhow::Result<Self> {
-        let logs = log::open_all(home)?;
-        Ok(Self { home: home.clone(), workload: workload.clone(), logs, reported: BTreeSet::new() })
+    /// Skips unreadable logs, which must not disturb the session. `nova observe` reports them.
+    pub(crate) fn open(home: &Home, workload: &Workload) -> Self {
+        let logs = admin::audit_logs(home).into_iter().filter_map(|path| LogReader::open(path).ok()).collect();
+        Self { home: home.clone(), workload: workload.clone(), logs, reported: BTreeSet::new() }
     }
 
     /// Prints the notices so far.

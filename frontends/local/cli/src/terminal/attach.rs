@@ -135,7 +135,7 @@ fn join(home: &Home, workload: &Workload, is_interactive: bool) -> anyhow::Resul
 fn follow(session: &Session<'_>, generation: u64) -> anyhow::Result<Ending> {
     let Session { home, workload, .. } = *session;
 
-    let notices = observe::DenialNotices::open(home, workload)?.follow();
+    let notices = observe::DenialNotices::open(home, workload).follow();
     let ending = session.run()?;
     drop(notices);
 

@@ -76,7 +76,7 @@ pub(crate) fn exec(home: &Home, args: &ExecArgs) -> anyhow::Result<ExitCode> {
 
 /// Denials may be another process's, so without a terminal they are mentioned only if the command fails.
 fn run_with_notices(session: &Session<'_>) -> anyhow::Result<Option<Ending>> {
-    let notices = DenialNotices::open(session.home, session.workload)?;
+    let notices = DenialNotices::open(session.home, session.workload);
     if session.tty {
         let _printer = notices.follow();
         return session.run();
