@@ -12,6 +12,7 @@ use nova_engine::verify;
 use nova_model::WorkloadRef;
 use nova_policy::controller::NodeId;
 use nova_policy::publish::{EngineKind, MAX_SERIAL, PublishOptions, build_tested_bundle, is_bundle_file};
+use nova_policy::renewal::next_serial;
 
 use super::{files, print_rejection, sources, time};
 
@@ -180,7 +181,7 @@ fn resolve_serial(text: &str, output: &Path) -> anyhow::Result<u64> {
         // There is no previous bundle to read, for example because the output is a pipe.
         _ => 0,
     };
-    Ok(time::now_ms().max(previous_serial.saturating_add(1)))
+    Ok(next_serial(previous_serial, time::now_ms()))
 }
 
 fn sign(args: &SignArgs) -> anyhow::Result<ExitCode> {
