@@ -178,7 +178,8 @@ mod tests {
     /// Covers the fields that are too rare for the integration tests.
     #[test]
     fn schema_lists_every_event_field() {
-        let schema: serde_json::Value = serde_json::from_str(include_str!("../../docs/audit.schema.json")).unwrap();
+        let schema: serde_json::Value =
+            serde_json::from_str(include_str!("../../docs/schemas/audit.schema.json")).unwrap();
         let file = ExecFile { path: b"/a".to_vec(), sha256: Some([7; 32]) };
         let exec = ExecTarget { files: vec![file; 2], arguments: vec![b"-c".to_vec()], loader: b"/ld.so".to_vec() };
 

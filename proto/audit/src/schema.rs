@@ -1,4 +1,4 @@
-//! Generates `docs/audit.schema.json` from the types. Unlike the parser, the schema accepts only what this release writes.
+//! Generates `docs/schemas/audit.schema.json` from the types. Unlike the parser, the schema accepts only what this release writes.
 
 use std::borrow::Cow;
 use std::{any, env, fs};
@@ -15,7 +15,7 @@ use crate::field::Field;
 use crate::record::Record;
 use crate::verdict::Verdict;
 
-const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/audit.schema.json");
+const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/schemas/audit.schema.json");
 const TIME_PATTERN: &str = r"^\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}Z$";
 const HASH_PATTERN: &str = "^[0-9a-f]{64}$";
 

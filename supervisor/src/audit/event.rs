@@ -439,7 +439,7 @@ mod tests {
     /// The schema is generated from the record type, so this finds a field of the type that is never written.
     #[test]
     fn schema_lists_every_field() {
-        let schema: Value = serde_json::from_str(include_str!("../../../docs/audit.schema.json")).unwrap();
+        let schema: Value = serde_json::from_str(include_str!("../../../docs/schemas/audit.schema.json")).unwrap();
         let listed = schema["$defs"]["network"]["properties"].as_object().unwrap();
 
         let mut written: Value = serde_json::from_str(&full_line()).unwrap();

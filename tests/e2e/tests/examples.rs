@@ -220,7 +220,7 @@ fn documents_every_audit_reason() {
 
 #[test]
 fn documents_every_audit_field() {
-    let schema: serde_json::Value = serde_json::from_str(&read("docs/audit.schema.json")).unwrap();
+    let schema: serde_json::Value = serde_json::from_str(&read("docs/schemas/audit.schema.json")).unwrap();
     let fields: BTreeSet<_> = schema["$defs"]["network"]["properties"].as_object().unwrap().keys().cloned().collect();
     assert_eq!(first_cells(&read("docs/reference/audit-log.md"), "Field"), fields);
 }

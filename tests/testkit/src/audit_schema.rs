@@ -1,4 +1,4 @@
-//! Validates audit logs against the record types, and against `docs/audit.schema.json` with python-jsonschema.
+//! Validates audit logs against the record types, and against `docs/schemas/audit.schema.json` with python-jsonschema.
 
 use std::path::Path;
 use std::process::Command;
@@ -27,7 +27,7 @@ pub fn assert_matches_audit_schema(log: &Path, kinds: &str) {
         assert_parses_without_loss(line);
     }
 
-    let schema = workspace_root().join("docs/audit.schema.json");
+    let schema = workspace_root().join("docs/schemas/audit.schema.json");
     let output = Command::new("/usr/bin/python3").args(["-c", VALIDATE]).arg(schema).arg(log).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     assert_eq!(String::from_utf8_lossy(&output.stdout), kinds);

@@ -90,8 +90,8 @@ fn schema() -> Json {
 
 #[test]
 fn published_schema_is_current() {
-    let document: Json = serde_json::from_str(include_str!("../../../../docs/rules.schema.json")).unwrap();
-    assert!(document == schema(), "regenerate it: cargo run -p nova-policy -- schema > docs/rules.schema.json");
+    let document: Json = serde_json::from_str(include_str!("../../../../docs/schemas/rules.schema.json")).unwrap();
+    assert!(document == schema(), "regenerate it: cargo run -p nova-policy -- schema > docs/schemas/rules.schema.json");
 }
 
 fn conforms(schema: &Json, text: &str) -> bool {

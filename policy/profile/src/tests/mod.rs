@@ -151,8 +151,8 @@ fn schema_matches_profile_and_docs() {
         assert_eq!(keys(properties), keys(original.pointer(profile_path).expect(profile_path)), "{schema_path}");
     }
 
-    let document: Json = serde_json::from_str(include_str!("../../../../docs/profiles.schema.json")).unwrap();
-    let remedy = "cargo run -p nova-policy -- profile schema > docs/profiles.schema.json";
+    let document: Json = serde_json::from_str(include_str!("../../../../docs/schemas/profiles.schema.json")).unwrap();
+    let remedy = "cargo run -p nova-policy -- profile schema > docs/schemas/profiles.schema.json";
     assert!(document == schema, "schema is out of date: {remedy}");
 }
 
