@@ -1,6 +1,7 @@
 //! Templates and overrides, which an operator writes and an agent completes.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 
@@ -81,6 +82,11 @@ impl PartialConfig {
     /// Returns `[admin] socket`, which may be relative. `syscalls.toml` has the same section.
     pub fn admin_socket(&self) -> Option<PathBuf> {
         self.get(SectionName::Admin, "socket")
+    }
+
+    /// Returns `[metrics] listen`.
+    pub fn metrics_listen(&self) -> Option<SocketAddr> {
+        self.get(SectionName::Metrics, "listen")
     }
 
     /// Returns `[sandbox] allow_no_landlock`.

@@ -64,7 +64,15 @@ pub(super) fn render(template: &str, params: &InstanceParams<'_>) -> Result<Stri
         config.remove(SectionName::Credentials);
     }
 
-    let settings = instance_settings(params, config.identity_source());
+    let mut settings = instance_settings(params, config.identity_source());
+    if let Some(address) = params.address
+        && let Some(listen) = config.metrics_listen()
+        && !listen.ip().is_loopback()
+    {
+        // No other address exists in the instance's namespace.
+        settings.metrics.listen = Some((address, listen.port()).into());
+    }
+
     Ok(config.with_overrides(&settings)?.to_string())
 }
 
@@ -179,6 +187,14 @@ admin = {socket = \"/run/own/service-a/own/admin.sock\"}
     fn points_files_source_at_private_dir() {
         let table = render_table("identity = {source = 'files', dir = '/shared'}").unwrap();
         assert_eq!(table["identity"]["dir"].as_str(), Some("/run/secrets/a/svids"));
+    }
+
+    #[test]
+    fn serves_metrics_on_own_address() {
+        for (listen, expected) in [("10.64.99.2:9464", "10.64.99.130:9464"), ("127.0.0.1:9464", "127.0.0.1:9464")] {
+            let table = render_table(&format!("metrics.listen = '{listen}'")).unwrap();
+            assert_eq!(table["metrics"]["listen"].as_str(), Some(expected));
+        }
     }
 
     #[test]

@@ -9,11 +9,12 @@ mod route;
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::path::Path;
 use std::sync::Mutex;
 
 use clap::Args;
+use ipnet::Ipv4Net;
 
 use crate::history::Step;
 pub(crate) use network::DedicatedNetwork;
@@ -21,6 +22,8 @@ use route::{VpcRoute, run};
 
 const NODE_FLOWS: &str = include_str!("../../../../../../deploy/ovs/node.flows");
 const SUPERVISOR_FLOWS: &str = include_str!("../../../../../../deploy/ovs/supervisor.flows");
+const SERVICE_FLOWS: &str = include_str!("../../../../../../deploy/ovs/service.flows");
+const SCRAPE_FLOWS: &str = include_str!("../../../../../../deploy/ovs/scrape.flows");
 const STARTING_FLOWS: &str = include_str!("../../../../../../deploy/ovs/starting.flows");
 const READY_FLOWS: &str = include_str!("../../../../../../deploy/ovs/ready.flows");
 const DRAINING_FLOWS: &str = include_str!("../../../../../../deploy/ovs/draining.flows");
@@ -34,6 +37,8 @@ const CONNTRACK_ZONE: &str = "28271";
 const TIMEOUT_ARG: &str = "--timeout=10";
 const DEFAULT_SUPERVISOR_PORT: &str = "sup";
 const DEFAULT_VPC_PORT: &str = "patch-vpc";
+/// The usual metrics ports of the two supervisor slots.
+const DEFAULT_METRICS_PORTS: [u16; 2] = [9464, 9465];
 
 /// Options for nodes whose workloads are behind Open vSwitch.
 #[derive(Debug, Clone, Args)]
@@ -52,15 +57,46 @@ pub struct SwitchOptions {
     /// MAC address of the VPC gateway, used in the switch's ARP replies
     #[arg(long = "ovs-gateway-mac", value_name = "MAC", requires = "bridge")]
     pub gateway_mac: Option<String>,
-    /// VPC resolver, the only host the supervisor's own address may reach
+    /// VPC resolver that supervisors may reach from their own addresses
     #[arg(long = "ovs-resolver", value_name = "IP", requires = "bridge")]
     pub resolver: Option<Ipv4Addr>,
+    /// TCP service that supervisors may reach, such as Vault (repeatable)
+    #[arg(long = "ovs-service", value_name = "IP:PORT", requires = "bridge", value_parser = parse_service)]
+    pub services: Vec<SocketAddrV4>,
+    /// Address or network that may scrape the supervisors (repeatable)
+    ///
+    /// It must not include the workloads of other nodes.
+    #[arg(long = "ovs-scraper", value_name = "CIDR", requires = "bridge", value_parser = parse_scraper)]
+    pub scrapers: Vec<Ipv4Net>,
+    /// Port that scrapers may reach (repeatable)
+    #[arg(long = "ovs-metrics-port", value_name = "PORT", requires = "scrapers", default_values_t = DEFAULT_METRICS_PORTS)]
+    pub metrics_ports: Vec<u16>,
     /// First management address for agent-started dedicated supervisors
     ///
     /// Each gets the next address, its own network namespace and its own bridge port. The VPC must route these
     /// addresses to this node and not use them elsewhere.
     #[arg(long = "ovs-dedicated-ip", value_name = "IP", requires = "bridge")]
     pub dedicated_ip: Option<Ipv4Addr>,
+}
+
+impl SwitchOptions {
+    /// Returns one template with all flows of a supervisor's port, so that they are replaced atomically.
+    fn port_template(&self) -> String {
+        let mut template = SUPERVISOR_FLOWS.to_owned();
+        for service in &self.services {
+            let flows = SERVICE_FLOWS.replace("{service_ip}", &service.ip().to_string());
+            template += &flows.replace("{service_port}", &service.port().to_string());
+        }
+
+        for scraper in &self.scrapers {
+            let flows = SCRAPE_FLOWS.replace("{scraper_ip}", &scraper.to_string());
+            for port in &self.metrics_ports {
+                template += &flows.replace("{metrics_port}", &port.to_string());
+            }
+        }
+
+        template
+    }
 }
 
 impl Default for SwitchOptions {
@@ -71,6 +107,9 @@ impl Default for SwitchOptions {
             vpc_port: DEFAULT_VPC_PORT.to_owned(),
             gateway_mac: None,
             resolver: None,
+            services: Vec::new(),
+            scrapers: Vec::new(),
+            metrics_ports: DEFAULT_METRICS_PORTS.into(),
             dedicated_ip: None,
         }
     }
@@ -138,6 +177,8 @@ pub struct FlowManager {
     bridge: String,
     /// Port of the shared supervisors.
     shared: SupervisorPort,
+    /// Template for the flows of each supervisor's port.
+    port_template: String,
     /// Node-wide values of template placeholders.
     values: Vec<(&'static str, String)>,
     /// Networks that are being removed, or whose removal failed.
@@ -178,7 +219,14 @@ impl FlowManager {
         ];
         let closing = Mutex::default();
         let flows_lost = tokio::sync::watch::Sender::new(());
-        let flows = Self { bridge: bridge.clone(), shared, values, closing, flows_lost };
+        let flows = Self {
+            bridge: bridge.clone(),
+            shared,
+            port_template: options.port_template(),
+            values,
+            closing,
+            flows_lost,
+        };
 
         for network in flows.networks().await {
             if !retained.contains(&IpAddr::from(network.0)) {
@@ -187,7 +235,7 @@ impl FlowManager {
         }
 
         // Apply these first. Older agents installed them as node-wide flows, which the next line replaces.
-        flows.apply(SUPERVISOR_FLOWS, &flows.shared, flows.shared.management).await?;
+        flows.apply_port(&flows.shared).await?;
         flows.apply(NODE_FLOWS, &flows.shared, Ipv4Addr::UNSPECIFIED).await?;
 
         for ip in flows.installed_addresses().await? {
@@ -243,6 +291,10 @@ impl FlowManager {
         Ok(dump.lines().filter_map(flow_address).collect())
     }
 
+    async fn apply_port(&self, port: &SupervisorPort) -> Result<(), FlowError> {
+        self.apply(&self.port_template, port, port.management).await
+    }
+
     async fn apply(&self, template: &str, port: &SupervisorPort, ip: Ipv4Addr) -> Result<(), FlowError> {
         let flows = self.render(template, port, ip);
         run("ovs-ofctl", &[TIMEOUT_ARG, "--bundle", "add-flows", &self.bridge, "-"], &flows).await?;
@@ -263,6 +315,21 @@ impl FlowManager {
             text = text.replace(&format!("{{{name}}}"), value);
         }
         text
+    }
+}
+
+fn parse_service(text: &str) -> Result<SocketAddrV4, &'static str> {
+    text.parse().map_err(|_| "use an IPv4 address and a port, such as 10.0.8.2:8200")
+}
+
+fn parse_scraper(text: &str) -> Result<Ipv4Net, &'static str> {
+    if let Ok(address) = text.parse::<Ipv4Addr>() {
+        return Ok(address.into());
+    }
+
+    match text.parse::<Ipv4Net>() {
+        Ok(network) if network == network.trunc() => Ok(network),
+        _ => Err("use an IPv4 address, or a network without host bits such as 10.0.8.0/28"),
     }
 }
 
@@ -306,6 +373,7 @@ mod tests {
         FlowManager {
             bridge: "br-wl".into(),
             shared: DedicatedNetwork(Ipv4Addr::LOCALHOST).port(),
+            port_template: SUPERVISOR_FLOWS.into(),
             values,
             closing: Mutex::default(),
             flows_lost: tokio::sync::watch::Sender::new(()),
@@ -315,7 +383,11 @@ mod tests {
     #[test]
     fn renders_templates_with_cookies() {
         let ip = Ipv4Addr::new(10, 64, 3, 21);
-        for template in [NODE_FLOWS, SUPERVISOR_FLOWS, STARTING_FLOWS, READY_FLOWS, DRAINING_FLOWS, REMOVE_FLOWS] {
+        let services = vec![parse_service("10.0.8.2:8200").unwrap()];
+        let scrapers = vec![parse_scraper("10.0.8.5").unwrap()];
+        let port_template = SwitchOptions { services, scrapers, ..SwitchOptions::default() }.port_template();
+
+        for template in [NODE_FLOWS, &port_template, STARTING_FLOWS, READY_FLOWS, DRAINING_FLOWS, REMOVE_FLOWS] {
             let text = flows().render(template, &flows().shared, ip);
             assert!(!text.contains(['{', '}']), "{text}");
             let mut added = text.lines().filter(|line| line.starts_with("add "));

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 use super::route::run;
-use super::{FlowError, FlowManager, SUPERVISOR_FLOWS, SupervisorPort};
+use super::{FlowError, FlowManager, SupervisorPort};
 use crate::lock;
 
 const OPEN_PORT_SCRIPT: &str = include_str!("../../../../../../deploy/ovs/open-port.sh");
@@ -89,7 +89,7 @@ impl FlowManager {
         let script =
             self.render(OPEN_PORT_SCRIPT, &network.port(), network.0).replace("{supervisor_gid}", &gid.to_string());
         let result = match run("sh", &["-euc", &script], "").await {
-            Ok(_) => self.apply(SUPERVISOR_FLOWS, &network.port(), network.0).await,
+            Ok(_) => self.apply_port(&network.port()).await,
             Err(error) => Err(error),
         };
 

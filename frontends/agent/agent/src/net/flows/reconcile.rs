@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::network::namespaces;
-use super::{FlowError, FlowManager, NODE_FLOWS, SUPERVISOR_FLOWS};
+use super::{FlowError, FlowManager, NODE_FLOWS};
 use crate::lock;
 
 /// Interval between checks of the switch.
@@ -43,12 +43,12 @@ impl FlowManager {
         for network in namespaces().filter(|network| !installed.contains(&network.0)) {
             if !lock(&self.closing).contains(&network) {
                 // This fails for a network still being created, which gets its flows along with its port.
-                let _ = self.apply(SUPERVISOR_FLOWS, &network.port(), network.0).await;
+                let _ = self.apply_port(&network.port()).await;
             }
         }
 
         if !installed.contains(&self.shared.management) {
-            self.apply(SUPERVISOR_FLOWS, &self.shared, self.shared.management).await?;
+            self.apply_port(&self.shared).await?;
         }
 
         if !installed.contains(&Ipv4Addr::UNSPECIFIED) {
