@@ -99,12 +99,17 @@ impl Spire {
     /// Returns the body of the supervisor's `[identity]` section.
     pub fn identity_config(&self) -> String {
         let domain = &self.trust_domain;
-        let socket = self.file("private/admin.sock");
+        let socket = self.admin_socket();
         let uid = nix::unistd::geteuid();
         format!(
             "source = \"spire\"\ntrust_domain = \"{domain}\"\nsocket = \"{}\"\nagent_uid = {uid}\n",
             socket.display()
         )
+    }
+
+    /// Returns the path of the agent's admin socket, which serves the Delegated Identity API.
+    pub fn admin_socket(&self) -> PathBuf {
+        self.file("private/admin.sock")
     }
 
     /// Starts the server, reusing the state of any previous run.
@@ -122,7 +127,7 @@ impl Spire {
         let is_attested = self.file("agent/agent-data.json").exists();
         let token = if is_attested { Vec::new() } else { vec!["-joinToken".to_owned(), self.join_token()] };
         self.agent = Some(self.spawn("spire-agent", &token));
-        self.wait_ready("agent", |spire| UnixStream::connect(spire.file("private/admin.sock")).is_ok());
+        self.wait_ready("agent", |spire| UnixStream::connect(spire.admin_socket()).is_ok());
     }
 
     pub fn kill_agent(&mut self) {

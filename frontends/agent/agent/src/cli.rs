@@ -6,6 +6,8 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use nova_proto::link;
 
 pub use crate::children::ChildOptions;
+use crate::commands::guest::GuestCommand;
+use crate::commands::spire_proxy::SpireProxyOptions;
 pub use crate::controller::ControllerOptions;
 pub use crate::guest::{GuestMode, ImageOptions, KataOptions, VmOptions, VsockKind};
 pub use crate::net::flows::SwitchOptions;
@@ -86,6 +88,13 @@ pub enum Command {
         #[arg(long, value_name = "FILE")]
         placements: PathBuf,
     },
+    /// Locate, configure or stop a guest of your own node agent
+    #[command(subcommand)]
+    Guest(GuestCommand),
+    /// Give a dedicated supervisor the SVIDs of only its own pods
+    ///
+    /// Run it as root, and make it a SPIRE delegate. `nova-agent run` has this proxy built in.
+    SpireProxy(SpireProxyOptions),
     /// Run the emulated hybrid vsock muxer for a process guest
     Mux {
         /// Hybrid vsock socket in the pod's directory

@@ -13,6 +13,7 @@
 //! | Module | Purpose |
 //! |---|---|
 //! | `cli`, `app`, `agent` | Command line, startup, and the state that the servers share |
+//! | `commands` | Commands for a platform's own node agent |
 //! | `admin` | The admin socket and its client |
 //! | `controller`, `capability` | Controller protocol and status reporting |
 //! | `placement` | Validated pods, their sandboxes, and the placements file |
@@ -32,6 +33,7 @@ pub mod app;
 pub mod capability;
 pub mod children;
 pub mod cli;
+pub mod commands;
 pub mod console;
 pub mod control;
 mod controller;

@@ -9,12 +9,13 @@ use clap::Parser;
 use nova_agent::admin::client::send_request;
 use nova_agent::admin::{AdminRequest, NodeStatus, display};
 use nova_agent::cli::{Cli, Command};
+use nova_agent::commands::spire_proxy;
 use nova_agent::mux::Mux;
 use nova_agent::pods::PodStatus;
 use nova_agent::{app, console, load_placements};
 use nova_alloc::{AccountingAllocator, enable_wipe_on_free};
 use nova_daemon::logging;
-use nova_daemon::terminal::print;
+use nova_daemon::terminal::{CliError, print};
 use nova_launcher::{Launch, kill_user_processes};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -30,7 +31,7 @@ fn main() -> ExitCode {
         Err(error) => {
             // stderr may be a closed pipe.
             let _ = writeln!(stderr(), "nova-agent: {error:#}");
-            ExitCode::FAILURE
+            error.downcast_ref().map_or(ExitCode::FAILURE, CliError::exit_code)
         }
     }
 }
@@ -44,6 +45,16 @@ fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
             // Keys of dedicated pods pass through gRPC buffers that are not otherwise zeroed.
             enable_wipe_on_free();
             runtime()?.block_on(app::run(*options))?;
+        }
+        Command::Guest(command) => {
+            // The configuration contains the boot token.
+            enable_wipe_on_free();
+            return Ok(runtime()?.block_on(command.run())?);
+        }
+        Command::SpireProxy(options) => {
+            logging::init()?;
+            enable_wipe_on_free();
+            runtime()?.block_on(spire_proxy::run(options))?;
         }
         Command::Mux { socket, guest, host_port, max_connections } => {
             logging::init()?;

@@ -7,7 +7,7 @@
 use std::io;
 use std::time::Duration;
 
-use nova_daemon::guest::{GuestAddress, connect};
+use nova_daemon::guest::connect;
 use nova_daemon::net::unix::UnixStream;
 use nova_proto::link::CONFIG_PORT;
 use nova_proto::push::{PushResponse, RESPONSE_HEADER_LEN, encode_header};
@@ -32,6 +32,20 @@ pub enum PushOutcome {
     Unreachable(io::Error),
     /// The guest can no longer be trusted. Destroy the VM and start a new one with a new token.
     DestroyVm(UntrustedGuestError),
+}
+
+impl PushOutcome {
+    /// Describes the failure, or returns `None` if the guest is ready. The text may quote the guest.
+    pub fn failure(&self) -> Option<String> {
+        match self {
+            Self::Ready => None,
+            Self::Rejected(reason) => Some(format!("guest rejected its configuration: {reason}")),
+            Self::Unreachable(error) => Some(format!(
+                "guest did not listen for its configuration: {error}; check its console for nova-init output"
+            )),
+            Self::DestroyVm(reason) => Some(reason.to_string()),
+        }
+    }
 }
 
 /// The reason a guest cannot be trusted.
@@ -59,7 +73,7 @@ pub async fn push(address: &GuestLocation, config: &[u8], timeout: Duration) -> 
     };
 
     let deadline = Instant::now() + timeout;
-    let stream = match connect_with_retry(&address.port(CONFIG_PORT), deadline).await {
+    let stream = match connect_with_retry(address, deadline).await {
         Ok(stream) => stream,
         Err(error) => return PushOutcome::Unreachable(error),
     };
@@ -74,14 +88,20 @@ pub async fn push(address: &GuestLocation, config: &[u8], timeout: Duration) -> 
 }
 
 /// Connects with retries, since the guest's listener may start later than its VM.
-async fn connect_with_retry(address: &GuestAddress, deadline: Instant) -> io::Result<UnixStream> {
+async fn connect_with_retry(location: &GuestLocation, deadline: Instant) -> io::Result<UnixStream> {
     loop {
-        let connected = timeout_at(deadline, connect(address)).await;
+        let connected = timeout_at(deadline, connect_once(location)).await;
         match connected.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => return Err(error),
             Err(_) if Instant::now() + CONNECT_RETRY_DELAY < deadline => sleep(CONNECT_RETRY_DELAY).await,
             result => return result,
         }
     }
+}
+
+async fn connect_once(location: &GuestLocation) -> io::Result<UnixStream> {
+    let pinned = location.pin(CONFIG_PORT)?;
+    connect(&pinned.address).await
 }
 
 async fn exchange(mut stream: UnixStream, header: &[u8], config: &[u8]) -> io::Result<PushResponse> {

@@ -7,12 +7,16 @@
 //!
 //! The Go and Rust shims serve the same HTTP API from different directories.
 
+use std::fs::File;
 use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
 
 use nova_daemon::guest::{GuestAddress, Transport};
 use nova_daemon::net::unix::UnixStream;
+use rustix::fs::{Mode, OFlags, open};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
@@ -29,7 +33,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum response length in bytes. A real response has a few hundred.
 const MAX_RESPONSE_LEN: u64 = 16 * 1024;
 /// Lower CIDs are reserved for the hypervisor, loopback and the host. See vsock(7).
-const MIN_GUEST_CID: u32 = 3;
+pub const MIN_GUEST_CID: u32 = 3;
 /// Capacity of `sun_path`, excluding the terminating NUL.
 const MAX_SOCKET_PATH_LEN: usize = 107;
 
@@ -52,6 +56,36 @@ impl GuestLocation {
         };
         GuestAddress { transport, port }
     }
+
+    /// Returns the address of a port in the guest, at the socket that is now at this location.
+    ///
+    /// A supervisor or VMM that can write to the socket's directory could otherwise redirect the caller to a privileged
+    /// socket, or to another pod's guest.
+    ///
+    /// # Errors
+    /// Returns [`io::ErrorKind::InvalidInput`] for a symlink or any other file that is not a socket.
+    pub fn pin(&self, port: u32) -> io::Result<PinnedAddress> {
+        let Self::Hybrid { socket } = self else {
+            return Ok(PinnedAddress { address: self.port(port), _socket: None });
+        };
+
+        let file = File::from(open(socket, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?);
+        if !file.metadata()?.file_type().is_socket() {
+            let message = format!("{} is a link or not a socket: use the VMM's own socket", socket.display());
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
+        }
+
+        let location = Self::Hybrid { socket: format!("/proc/self/fd/{}", file.as_raw_fd()).into() };
+        Ok(PinnedAddress { address: location.port(port), _socket: Some(file) })
+    }
+}
+
+/// A guest's address that a rename or a symlink cannot redirect.
+#[derive(Debug)]
+pub struct PinnedAddress {
+    /// Valid until this value is dropped.
+    pub address: GuestAddress,
+    _socket: Option<File>,
 }
 
 /// An error locating a guest.

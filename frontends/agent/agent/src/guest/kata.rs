@@ -30,7 +30,7 @@ use super::{BootSpec, DriverError, Guest, GuestError, io_error};
 use crate::children::ManagedProcess;
 
 /// Time allowed for the shim to finish creating a sandbox.
-const SANDBOX_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const SANDBOX_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between shim queries.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of consecutive failed queries after which a shim is considered dead.
@@ -75,14 +75,8 @@ impl KataGuests {
     /// Locates the VM of the pod's sandbox and prepares its configuration.
     pub(super) async fn start(&self, boot: &BootSpec<'_>) -> Result<Guest, GuestError> {
         let id = boot.require_sandbox()?;
-        let deadline = Instant::now() + SANDBOX_TIMEOUT;
-        let address = loop {
-            match locate(&self.dirs, id).await {
-                Ok(address) => break address,
-                Err(ShimError::NotYet { .. }) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
-                Err(error) => return Err(GuestError::Program(error_chain::format_error_chain(&error))),
-            }
-        };
+        let located = wait_for_guest(&self.dirs, id, SANDBOX_TIMEOUT).await;
+        let address = located.map_err(|error| GuestError::Program(error_chain::format_error_chain(&error)))?;
 
         tracing::debug!(pod = boot.placement.pod_uid(), sandbox = id, ?address, "located Kata VM");
 
@@ -131,6 +125,17 @@ impl KataGuests {
     }
 }
 
+/// Locates a sandbox's guest, and retries for `timeout` while its shim is creating it.
+pub(crate) async fn wait_for_guest(dirs: &[PathBuf], id: &str, timeout: Duration) -> Result<GuestLocation, ShimError> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        match locate(dirs, id).await {
+            Err(ShimError::NotYet { .. }) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+            result => return result,
+        }
+    }
+}
+
 fn read_settings(path: &Path) -> io::Result<Map<String, Value>> {
     let text = fs::read(path)?;
     Ok(serde_json::from_slice(&text)?)
@@ -155,7 +160,7 @@ fn guest_env(address: &GuestLocation) -> GuestEnvironment {
 }
 
 /// Links the supervisor-side sockets to the muxer's, in both directions.
-fn link_muxer(muxer: &Path, pod_socket: &Path, ports: &[u32]) -> io::Result<()> {
+pub(crate) fn link_muxer(muxer: &Path, pod_socket: &Path, ports: &[u32]) -> io::Result<()> {
     replace_symlink(pod_socket, muxer)?;
     for port in ports {
         replace_symlink(&with_port(muxer, *port), &with_port(pod_socket, *port))?;

@@ -5,8 +5,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use nova_daemon::error_chain;
-use nova_kata::push::{PushOutcome, push};
+use nova_kata::push::push;
 use nova_kata::shim::GuestLocation;
 use nova_proto::guest::GuestConfig;
 use serde_json::{Map, Value};
@@ -16,7 +15,7 @@ use super::trust::{SANDBOX_TRUST_DIR, TrustMirror};
 use super::{BootSpec, GuestError, to_json};
 
 /// Time allowed for a guest to accept its configuration, on top of the relay and forwarder readiness timeout.
-const CONFIG_PUSH_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const CONFIG_PUSH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The guest of a sandbox.
 pub(super) struct ServiceGuest {
@@ -54,21 +53,15 @@ impl ServiceGuest {
     pub(super) async fn configure(&mut self) -> Result<(), GuestError> {
         tracing::debug!(sandbox = self.id, timeout = ?self.timeout, "pushing guest configuration");
         let config = std::mem::take(&mut self.config);
-        let reason = match push(&self.address, &config, self.timeout).await {
-            PushOutcome::Ready => {
-                let Some(trust) = &self.trust else { return Ok(()) };
-                match trust.update().await {
-                    Ok(()) => return Ok(()),
-                    Err(error) => format!("failed to copy the interception CAs from the guest: {error}"),
-                }
-            }
-            PushOutcome::Rejected(reason) => format!("guest rejected its configuration: {reason}"),
-            PushOutcome::Unreachable(error) => {
-                format!("guest did not listen for its configuration: {error}; check its console for nova-init output")
-            }
-            PushOutcome::DestroyVm(reason) => error_chain::format_error_chain(&reason),
-        };
-        Err(GuestError::Program(reason))
+        if let Some(reason) = push(&self.address, &config, self.timeout).await.failure() {
+            return Err(GuestError::Program(reason));
+        }
+
+        let Some(trust) = &self.trust else { return Ok(()) };
+        let updated = trust.update().await;
+        updated.map_err(|error| {
+            GuestError::Program(format!("failed to copy the interception CAs from the guest: {error}"))
+        })
     }
 }
 

@@ -19,8 +19,10 @@ const MAX_CONNECTIONS: usize = 64;
 #[derive(Debug, thiserror::Error)]
 pub enum SocketError {
     /// Other users could replace the socket.
-    #[error("{0} is writable by other users: chmod go-w it, or choose a private directory for the socket")]
+    #[error("{0} is writable by other users: chmod go-w it, or choose a private directory")]
     InsecureDir(PathBuf),
+    #[error("{given} passes through a symlink or `..`: use {resolved}")]
+    IndirectPath { given: PathBuf, resolved: PathBuf },
     #[error("{0} is in use: stop the process listening on it, or choose another path")]
     InUse(PathBuf),
     #[error("{0} exists and is not a socket: remove it, or choose another path")]
@@ -95,6 +97,22 @@ pub(crate) fn peer_is_one_of(stream: &UnixStream, uids: &[u32]) -> bool {
     stream.peer_cred().is_ok_and(|peer| uids.contains(&peer.uid()))
 }
 
+/// Returns the users that can control this process anyway: root and its own.
+pub(crate) fn trusted_uids() -> [u32; 3] {
+    // In a user namespace, the host's root appears as the overflow UID.
+    let host_root = fs::metadata("/").map_or(0, |meta| meta.uid());
+    [0, host_root, nix::unistd::geteuid().as_raw()]
+}
+
+/// Verifies that only [trusted users](trusted_uids) can change which directory entry `path` names.
+pub(crate) fn check_direct_path(path: &Path) -> Result<(), SocketError> {
+    let given = std::path::absolute(path).map_err(io_error("resolve", path))?;
+    let resolved = secure_path(path)?;
+
+    // The directories that hold any symlinks have not been checked.
+    if resolved == given { Ok(()) } else { Err(SocketError::IndirectPath { given, resolved }) }
+}
+
 fn check_dir(path: &Path, is_secure: impl Fn(&fs::Metadata) -> bool) -> Result<(), SocketError> {
     let meta = fs::metadata(path).map_err(io_error("read", path))?;
     if is_secure(&meta) { Ok(()) } else { Err(SocketError::InsecureDir(path.to_path_buf())) }
@@ -102,9 +120,7 @@ fn check_dir(path: &Path, is_secure: impl Fn(&fs::Metadata) -> bool) -> Result<(
 
 /// Canonicalizes `path` and verifies that only root or the agent's user can modify any of its components.
 fn secure_path(path: &Path) -> Result<PathBuf, SocketError> {
-    // In a user namespace, the host's root appears as the overflow UID.
-    let host_root = fs::metadata("/").map_or(0, |meta| meta.uid());
-    let trusted_uids = [0, host_root, nix::unistd::geteuid().as_raw()];
+    let trusted_uids = trusted_uids();
     let dir = fs::canonicalize(parent_dir(path)).map_err(io_error("resolve the directory of", path))?;
     check_dir(&dir, |meta| meta.mode() & 0o022 == 0)?;
 

@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use nova_proto::delegated_identity::delegated_identity_client::DelegatedIdentityClient;
-use nova_proto::delegated_identity::delegated_identity_server::DelegatedIdentity;
+use nova_proto::delegated_identity::delegated_identity_server::{DelegatedIdentity, DelegatedIdentityServer};
 use nova_proto::delegated_identity::{
     FetchJwtsviDsRequest, FetchJwtsviDsResponse, Selector, SubscribeToJwtBundlesRequest, SubscribeToJwtBundlesResponse,
     SubscribeToX509BundlesRequest, SubscribeToX509BundlesResponse, SubscribeToX509sviDsRequest,
     SubscribeToX509sviDsResponse,
 };
+use tokio::sync::watch;
 use tokio_stream::Stream;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
@@ -22,20 +23,48 @@ use crate::control::table::EndpointTable;
 /// A response stream forwarded from the SPIRE agent.
 type ForwardedStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
+/// Maximum size of a request, which has only a few selectors and audiences. A supervisor can keep thousands open.
+const MAX_REQUEST_BYTES: usize = 16 * 1024;
+
+/// The pods whose SVIDs a supervisor may fetch.
+pub(super) trait PodSource: Send + Sync {
+    /// Updates a cached list. Called before each request, so that a new pod need not wait.
+    fn refresh(&self) {}
+
+    /// Returns the UIDs of the pods.
+    fn pods(&self) -> Vec<String>;
+
+    /// Returns a receiver that is notified when the pods may have changed.
+    fn changes(&self) -> watch::Receiver<u64>;
+}
+
+/// The dedicated pods of one workload in the agent's endpoint table.
+pub(super) struct WorkloadPods {
+    pub(super) table: Arc<EndpointTable>,
+    pub(super) workload: String,
+}
+
 /// The Delegated Identity API for one workload.
 pub(super) struct IdentityProxy {
+    /// Names the workload in messages.
     workload: String,
-    table: Arc<EndpointTable>,
+    source: Arc<dyn PodSource>,
     spire: Option<DelegatedIdentityClient<Channel>>,
     log_throttle: LogThrottle,
 }
 
 impl IdentityProxy {
     /// Creates a proxy that connects to the SPIRE agent at `spire` lazily and reconnects as needed.
-    pub(super) fn new(workload: String, table: Arc<EndpointTable>, spire: Option<&Path>) -> Self {
+    pub(super) fn server(
+        workload: String,
+        source: Arc<dyn PodSource>,
+        spire: Option<&Path>,
+    ) -> DelegatedIdentityServer<Self> {
         let endpoint = spire.and_then(|path| Endpoint::from_shared(format!("unix://{}", path.display())).ok());
         let spire = endpoint.map(|endpoint| DelegatedIdentityClient::new(endpoint.connect_lazy()));
-        Self { workload, table, spire, log_throttle: LogThrottle::default() }
+
+        let proxy = Self { workload, source, spire, log_throttle: LogThrottle::default() };
+        DelegatedIdentityServer::new(proxy).max_decoding_message_size(MAX_REQUEST_BYTES)
     }
 
     fn spire(&self) -> Result<DelegatedIdentityClient<Channel>, Status> {
@@ -50,12 +79,13 @@ impl IdentityProxy {
     /// Returns the pods named by `selectors`. Denies requests that select by PID, or anything other than the workload's
     /// own pods.
     fn authorize(&self, selectors: &[Selector], pid: i32) -> Result<Vec<String>, Status> {
+        self.source.refresh();
         match self.selected_pods(selectors) {
             Some(pods) if !pods.is_empty() && pid == 0 => Ok(pods),
             _ => {
                 let workload = &self.workload;
                 if self.log_throttle.should_log() {
-                    // Log only the count, since the selectors could be megabytes long.
+                    // Log only the count, since the selectors could be long.
                     let selectors = selectors.len();
                     tracing::warn!(
                         workload,
@@ -75,7 +105,7 @@ impl IdentityProxy {
 
     /// Returns the pods named by `selectors`, or `None` if a selector names anything but a pod of this workload.
     fn selected_pods(&self, selectors: &[Selector]) -> Option<Vec<String>> {
-        let workload_pods = pods_of(&self.table, &self.workload);
+        let workload_pods = self.source.pods();
         let mut pods = Vec::new();
         for selector in selectors {
             let selected = selected_pod(selector)?;
@@ -87,12 +117,11 @@ impl IdentityProxy {
 
     /// Resolves when any of `pods` no longer belongs to this workload on this node.
     fn revoked(&self, pods: Vec<String>) -> impl Future<Output = ()> + Send + use<> {
-        let table = Arc::clone(&self.table);
-        let workload = self.workload.clone();
-        let mut changes = self.table.changes();
+        let source = Arc::clone(&self.source);
+        let mut changes = source.changes();
         async move {
             loop {
-                let workload_pods = pods_of(&table, &workload);
+                let workload_pods = source.pods();
                 if !pods.iter().all(|pod| workload_pods.contains(pod)) {
                     return;
                 }
@@ -113,8 +142,14 @@ fn selected_pod(selector: &Selector) -> Option<&str> {
     }
 }
 
-fn pods_of(table: &EndpointTable, workload: &str) -> Vec<String> {
-    table.endpoints_for(workload).into_iter().map(|endpoint| endpoint.pod_uid).collect()
+impl PodSource for WorkloadPods {
+    fn pods(&self) -> Vec<String> {
+        self.table.endpoints_for(&self.workload).into_iter().map(|endpoint| endpoint.pod_uid).collect()
+    }
+
+    fn changes(&self) -> watch::Receiver<u64> {
+        self.table.changes()
+    }
 }
 
 #[tonic::async_trait]

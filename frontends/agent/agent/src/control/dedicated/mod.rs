@@ -9,6 +9,7 @@
 //! node agent proxies the API instead, restricted to the one workload.
 
 mod identity;
+mod pods_file;
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -29,7 +30,8 @@ use tonic::codegen::Service;
 use crate::control::server::{self, ControlServer};
 use crate::control::table::EndpointTable;
 use crate::host::sockets;
-use identity::IdentityProxy;
+use identity::{IdentityProxy, WorkloadPods};
+use pods_file::PodsFile;
 
 /// HTTP/2 keepalive interval.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
@@ -54,12 +56,25 @@ pub async fn serve(
     table: Arc<EndpointTable>,
 ) {
     let workload = instance.workload.to_string();
-    let identity = IdentityProxy::new(workload.clone(), Arc::clone(&table), spire.as_deref());
-    let router =
-        Router { control: server::control_server(table, workload), identity: DelegatedIdentityServer::new(identity) };
+    let pods = WorkloadPods { table: Arc::clone(&table), workload: workload.clone() };
+    let identity = IdentityProxy::server(workload.clone(), Arc::new(pods), spire.as_deref());
+    let control = Some(server::control_server(table, workload));
 
+    serve_user(listener, instance.uid, Router { control, identity }).await;
+}
+
+/// Serves only the Delegated Identity API to the user `uid`, for the pods in `pods_file`, until the future is dropped.
+pub async fn serve_identity(listener: UnixListener, uid: u32, spire: PathBuf, pods_file: PathBuf) {
+    let name = pods_file.display().to_string();
+    let pods = Arc::new(PodsFile::new(pods_file));
+    let identity = IdentityProxy::server(name, Arc::<PodsFile>::clone(&pods), Some(&spire));
+
+    tokio::join!(pods.watch(), serve_user(listener, uid, Router { control: None, identity }));
+}
+
+async fn serve_user(listener: UnixListener, uid: u32, router: Router) {
     let remedy = "only the workload's own supervisor may use this socket";
-    sockets::serve(listener, vec![instance.uid], remedy, move |stream| serve_connection(stream, router.clone())).await;
+    sockets::serve(listener, vec![uid], remedy, move |stream| serve_connection(stream, router.clone())).await;
 }
 
 async fn serve_connection(stream: UnixStream, router: Router) {
@@ -79,14 +94,17 @@ async fn serve_connection(stream: UnixStream, router: Router) {
 /// Routes a dedicated supervisor's requests to the two APIs.
 #[derive(Clone)]
 struct Router {
-    control: ControlServer,
+    /// `None` if another node agent serves the endpoints.
+    control: Option<ControlServer>,
     identity: DelegatedIdentityServer<IdentityProxy>,
 }
 
 impl Router {
     async fn route(mut self, request: Request<Incoming>) -> Result<Response<Body>, Infallible> {
-        if request.uri().path().starts_with("/nova.supervisor.v1.") {
-            return self.control.call(request).await;
+        if let Some(control) = &mut self.control
+            && request.uri().path().starts_with("/nova.supervisor.v1.")
+        {
+            return control.call(request).await;
         }
 
         self.identity.call(request).await
