@@ -9,7 +9,7 @@ use nova_testkit::SupervisorConfig;
 use nova_testkit::programs::SecretPipe;
 
 use super::identities::Identities;
-use super::net::{DNS_IP, MANAGEMENT_IP, SUBNET};
+use super::net::{DNS_IP, MANAGEMENT_IP, METRICS_PORT, SUBNET};
 use super::spawn::{LabProcess, NetNs};
 
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,6 +38,8 @@ pub struct InstanceEnv {
     pub log_dir: PathBuf,
     /// UID to drop privileges to.
     pub run_as: Option<u32>,
+    /// Whether to serve metrics to the whole lab.
+    pub serves_metrics: bool,
 }
 
 impl SupervisorInstance {
@@ -122,7 +124,7 @@ impl SupervisorInstance {
     /// template for dedicated supervisors.
     fn base_config(&self) -> SupervisorConfig {
         let run_dir = &self.env.run_dir;
-        let config = SupervisorConfig::in_dir(&self.dir)
+        let mut config = SupervisorConfig::in_dir(&self.dir)
             .set("node.slot", self.slot)
             .set("node.workers", 2)
             .control_socket(run_dir.join("control/novalet.sock"))
@@ -132,6 +134,11 @@ impl SupervisorInstance {
             .managed_routes(SUBNET)
             .set("resolver.servers", [format!("{DNS_IP}:53")])
             .set("resolver.bind", MANAGEMENT_IP);
+
+        if self.env.serves_metrics {
+            let listen = format!("{MANAGEMENT_IP}:{METRICS_PORT}");
+            config = config.set("metrics.listen", listen).set("metrics.allow_from", ["10.64.0.0/16"]);
+        }
 
         match self.env.run_as {
             Some(id) => config.run_as(id),

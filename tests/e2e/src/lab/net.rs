@@ -15,6 +15,8 @@ pub const SUBNET: &str = "10.64.3.0/26";
 /// The node's own address. It is outside [`SUBNET`] because the supervisor does not manage routes that cover its own
 /// address.
 pub const MANAGEMENT_IP: &str = "10.64.99.2";
+/// The metrics port of a supervisor's management address.
+pub const METRICS_PORT: u16 = 9464;
 /// Address of the DNS server.
 pub const DNS_IP: &str = "10.64.99.53";
 /// Address of the api.stripe.com stub.
@@ -36,6 +38,8 @@ pub struct Network {
     pub outside: NetNs,
     /// Extra node agent options that this network requires.
     pub agent_options: Vec<String>,
+    /// Whether the supervisors serve metrics on [`METRICS_PORT`].
+    pub serves_metrics: bool,
     _holders: Vec<LabProcess>,
 }
 
@@ -83,7 +87,15 @@ impl Network {
         let groups = "f=/proc/sys/net/ipv4/ping_group_range; echo 0 65535 > $f || echo 0 0 > $f";
         run(&mut command(node, ["sh", "-c", groups])?)?;
         let holders = vec![node_holder, world_holder, outside_holder];
-        Ok(Self { node, agent: node, world, outside, agent_options: Vec::new(), _holders: holders })
+        Ok(Self {
+            node,
+            agent: node,
+            world,
+            outside,
+            agent_options: Vec::new(),
+            serves_metrics: false,
+            _holders: holders,
+        })
     }
 
     /// Sets the link to the external clients up or down. Packets in flight are dropped silently.

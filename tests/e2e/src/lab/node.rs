@@ -137,7 +137,13 @@ impl LabNode {
         let agent = start_node_agent(artifacts, options, &net, run_dir, &syscalls)?;
         files::write_credential(&dir, run_as(kind))?;
 
-        let instance_env = InstanceEnv { net: net.node, run_dir: run_dir.to_owned(), log_dir, run_as: run_as(kind) };
+        let instance_env = InstanceEnv {
+            net: net.node,
+            run_dir: run_dir.to_owned(),
+            log_dir,
+            run_as: run_as(kind),
+            serves_metrics: net.serves_metrics,
+        };
         let mut supervisors = Vec::new();
         for (slot, program) in options.programs.iter().enumerate() {
             let mut instance = SupervisorInstance::prepare(&instance_env, slot)?;

@@ -17,7 +17,8 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use nix::mount::{MsFlags, mount};
 
-use super::net::{DNS_IP, MANAGEMENT_IP, Network, SUBNET, ip};
+use super::external::TCP_FIRST_PORT;
+use super::net::{DNS_IP, MANAGEMENT_IP, Network, OUTSIDE_IP, SUBNET, TCP_FIRST_IP, ip};
 use super::spawn::{LabProcess, NetNs, command, run, stdout};
 use super::wait_for;
 
@@ -29,6 +30,8 @@ pub const GATEWAY_MAC: &str = "02:00:00:00:00:01";
 pub const DEDICATED_IP: &str = "10.64.99.130";
 /// MAC address of the shared supervisor's interface.
 pub const SUPERVISOR_MAC: &str = "02:00:00:00:00:02";
+/// The port of a service at [`TCP_FIRST_IP`] that has no listener, so that a client can send from it.
+pub const UNUSED_SERVICE_PORT: u16 = 8200;
 /// The MAC address to which the VPC sends all traffic for the node. No interface has it, so the switch must rewrite it.
 const NODE_MAC: &str = "02:00:00:00:00:99";
 const NODE_IP: &str = "10.64.99.254";
@@ -68,6 +71,7 @@ impl Switch {
         mount(Some("tmpfs"), "/run", Some("tmpfs"), flags, Some("mode=0755"))
             .context("failed to mount a private /run")?;
         network.agent = net;
+        network.serves_metrics = true;
         network.agent_options = switch.agent_options(network.node, run_dir);
         Ok((switch, network))
     }
@@ -78,6 +82,11 @@ impl Switch {
             ("--ovs-bridge", self.bridge_socket()),
             ("--ovs-gateway-mac", GATEWAY_MAC.to_owned()),
             ("--ovs-resolver", DNS_IP.to_owned()),
+            ("--ovs-service", format!("{TCP_FIRST_IP}:{TCP_FIRST_PORT}")),
+            ("--ovs-service", format!("{TCP_FIRST_IP}:{UNUSED_SERVICE_PORT}")),
+            ("--ovs-scraper", OUTSIDE_IP.to_owned()),
+            // Even this must not admit the node's workloads.
+            ("--ovs-scraper", SUBNET.to_owned()),
             ("--ovs-dedicated-ip", DEDICATED_IP.to_owned()),
             ("--supervisor-netns", format!("/proc/{}/ns/net", node.0)),
             // The shared supervisor's configuration is also a valid template.

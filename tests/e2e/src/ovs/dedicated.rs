@@ -7,6 +7,7 @@ use nova_programs::talk::Step;
 use nova_programs::tcp_first::GREETING;
 use serde_json::Value;
 
+use super::management::check_dedicated_paths;
 use super::ports::check_source_is_blocked;
 use super::{OvsFixture, SHORT_TIMEOUT};
 use crate::lab::files::{B, RULE_X_TO_B, RULES, X};
@@ -44,6 +45,7 @@ pub(super) fn isolates_dedicated_workload(fixture: &mut OvsFixture) -> anyhow::R
     check_netns_isolation(fixture, dedicated_net)?;
     check_source_is_blocked(fixture, X.ip, dedicated_net, DEDICATED_PORT)?;
     check_flows_restored(fixture)?;
+    check_dedicated_paths(fixture, dedicated_net)?;
 
     // Simulate an agent crash while it was setting up another supervisor's network.
     fixture.node.agent.kill();

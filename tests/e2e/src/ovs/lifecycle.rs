@@ -157,7 +157,7 @@ pub(super) fn drops_packets_for_removed_pod(fixture: &mut OvsFixture) -> anyhow:
 }
 
 /// Waits until a drop flow has counted at least `min_packets` packets.
-fn wait_for_drops(fixture: &OvsFixture, flow: &[&str], min_packets: u64) -> anyhow::Result<()> {
+pub(super) fn wait_for_drops(fixture: &OvsFixture, flow: &[&str], min_packets: u64) -> anyhow::Result<()> {
     wait_for("the switch counts the dropped packets", SHORT_TIMEOUT, || match fixture.switch.flow(flow)?.packets {
         packets if packets >= min_packets => Ok(()),
         packets => bail!("{packets} of {min_packets}"),

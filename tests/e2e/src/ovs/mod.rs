@@ -6,6 +6,7 @@
 
 mod dedicated;
 mod lifecycle;
+mod management;
 mod ports;
 
 use std::net::SocketAddr;
@@ -47,10 +48,12 @@ pub struct CheckResult {
 type Check = fn(&mut OvsFixture) -> anyhow::Result<()>;
 
 /// All checks in execution order. The last ones terminate a workload.
-const CHECKS: [(&str, Check); 9] = [
+const CHECKS: [(&str, Check); 11] = [
     ("the switch answers ARP for the gateway", ports::replies_to_gateway_arp),
     ("a spoofed source from the supervisor's port is dropped", ports::drops_spoofed_sources),
-    ("the management address can reach only the resolver", ports::restricts_management_address),
+    ("the management address reaches the resolver, but no unlisted host", ports::restricts_management_address),
+    ("services and scrapers are limited to their ports", management::opens_only_listed_paths),
+    ("their paths admit no connection in the other direction", management::admits_only_replies),
     ("per-address counters match the audit log", ports::counters_match_audit_log),
     (
         "a dedicated workload gets its own port and network namespace, which are cleaned up",
