@@ -36,6 +36,7 @@ const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The settings of a container that reach `nova-init` unchanged. Each field is also a key of a pod's `guest` section.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct ContainerOptions {
     /// The container's host name, then its other names in `/etc/hosts`. If empty, it is named after the workload.
@@ -54,7 +55,7 @@ pub struct ContainerOptions {
     pub nested: bool,
     /// Time from each start of the main process until the host stops it, in seconds.
     pub timeout_s: Option<u64>,
-    /// Capabilities to keep despite `cap_drop`, as `CAP_CHOWN` or `ALL`. Only [`SAFE_CAPABILITIES`] are given.
+    /// Capabilities to keep despite `cap_drop`, as `CAP_CHOWN` or `ALL`. None is given beyond the defaults.
     pub cap_add: Vec<String>,
     /// Capabilities to remove from the bounding set.
     pub cap_drop: Vec<String>,
@@ -62,7 +63,7 @@ pub struct ContainerOptions {
     pub no_new_privileges: bool,
     /// Resource limits of each process. The last one of a name applies.
     pub ulimits: Vec<Ulimit>,
-    /// Kernel parameters, which are handled by their [`SysctlKind`].
+    /// Kernel parameters. Only those of the IPC namespace and of the guest's own sockets are applied.
     pub sysctls: BTreeMap<String, String>,
     /// Supplementary groups of each process, as names or numbers.
     pub group_add: Vec<String>,
@@ -74,18 +75,19 @@ pub struct ContainerOptions {
     pub clear_command: bool,
     /// Read-only files, which are mounted after all other mounts.
     pub files: Vec<InlineFile>,
-    /// The main process's [`Process::host_term`].
+    /// The main process's `host_term`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host_term: Option<String>,
 }
 
 /// A small file whose contents are part of the container's configuration, such as a secret of a Compose file.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct InlineFile {
     /// Absolute path in the container.
     pub target: PathBuf,
-    /// The contents. `Debug` omits them.
+    /// The contents.
     pub text: String,
     /// The owner.
     pub uid: u32,
@@ -124,6 +126,7 @@ impl ContainerOptions {
 
 /// A container, with the image's configuration and the pod's overrides already merged.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ContainerConfig {
     /// Authenticates console sessions. It differs from the boot token, which supervisors also know.
@@ -147,7 +150,7 @@ pub struct ContainerConfig {
     pub runtime: PathBuf,
     /// The pod's own settings. `limits` has the effective values of those that need a cgroup.
     pub options: ContainerOptions,
-    /// Whether this boot only serves [`Message::Files`], until it gets a signal. It has no network, and runs nothing
+    /// Whether this boot only serves file sessions, until it gets a signal. It has no network, and runs nothing
     /// from the image.
     #[serde(default)]
     pub is_files_only: bool,
@@ -162,6 +165,7 @@ impl std::fmt::Debug for ContainerConfig {
 
 /// Limits on all processes of a container together.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ResourceLimits {
     /// Memory, in MiB. A microVM lowers the limit to the memory that it has available.
@@ -174,6 +178,7 @@ pub struct ResourceLimits {
 
 /// The layers of a container's root, which the guest combines with overlayfs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct RootFs {
     /// The flattened image: a SquashFS disk or a directory.
@@ -184,6 +189,7 @@ pub struct RootFs {
 
 /// A file system that the host provides.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Storage {
     /// The virtio-blk device with this serial number.
@@ -196,6 +202,7 @@ pub enum Storage {
 
 /// A mount in the container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Mount {
     /// Absolute path in the container.
@@ -209,8 +216,9 @@ pub struct Mount {
     pub options: MountOptions,
 }
 
-/// The contents of a [`Mount`].
+/// The contents of a mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum MountSource {
     /// A volume. On first use it receives the image's files, owner and mode at the target, as under Docker.
@@ -230,9 +238,10 @@ pub enum MountSource {
     Workspace(Storage),
 }
 
-/// A process in the container. In [`Message::Exec`], absent values are those of the main process, and `env` is added to
+/// A process in the container. In an exec session, absent values are those of the main process, and `env` is added to
 /// its environment.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct Process {
     /// The program and its arguments.
@@ -245,7 +254,7 @@ pub struct Process {
     pub user: Option<String>,
     /// Whether the standard streams are a pseudo-terminal.
     pub tty: bool,
-    /// Whether standard input stays open until [`Message::StdinClosed`].
+    /// Whether standard input stays open until the host closes it.
     pub stdin: bool,
     /// The `TERM` of the user's terminal. With it and `tty`, the defaults of `TERM` and `LANG` depend on the image.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -305,6 +314,7 @@ impl FileStat {
 
 /// A command that is run periodically in the container, with the semantics of Docker's `HEALTHCHECK`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Healthcheck {
     /// The program and its arguments.

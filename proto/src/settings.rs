@@ -43,8 +43,9 @@ const SOCKET_SYSCTLS: [&str; 9] = [
     "net.ipv6.conf.lo.disable_ipv6",
 ];
 
-/// A limit of `setrlimit(2)`, in the units of that call. `u64::MAX` means unlimited.
+/// A limit of `setrlimit(2)`, in the units of that call. 2^64 - 1 means unlimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Ulimit {
     /// The resource.
@@ -55,8 +56,9 @@ pub struct Ulimit {
     pub hard: u64,
 }
 
-/// The resource of a [`Ulimit`].
+/// The resource of a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::Display, strum::EnumString)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 #[allow(missing_docs, reason = "the variants are the RLIMIT_ constants of setrlimit(2)")]
@@ -123,16 +125,18 @@ impl SysctlKind {
 
 /// An additional line of `/etc/hosts`. It grants no access.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct ExtraHost {
     /// The host name.
     pub name: String,
-    /// Its address. `None` is Docker's `host-gateway`, and leads to [`HOST_ALIAS`].
+    /// Its address. Without one, the name leads to `host.docker.internal`, like Docker's `host-gateway`.
     pub address: Option<IpAddr>,
 }
 
 /// The settings of a mount that apply to only one kind of source.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct MountOptions {
     /// Whether a new volume stays empty, instead of receiving the image's files.
@@ -145,6 +149,7 @@ pub struct MountOptions {
 
 /// The options of `tmpfs(5)`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(default, deny_unknown_fields)]
 pub struct TmpfsOptions {
     /// Capacity in bytes. If it is absent or 0, the guest's default applies.

@@ -3,6 +3,8 @@
 //! It contains the boot token, so only the guest's root user may read it.
 
 mod relay;
+#[cfg(test)]
+mod schema_tests;
 pub mod token_hex;
 
 use std::collections::BTreeMap;
@@ -23,6 +25,7 @@ const PROXY_SOCKET: &str = "egress.sock";
 
 /// The action taken in service mode when the relay exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum ExitAction {
     /// Power off the machine, since its containers have lost all connectivity.
@@ -33,6 +36,7 @@ pub enum ExitAction {
 
 /// Configuration for one boot of a guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct GuestConfig {
     /// Workload name, also used as the guest's hostname.

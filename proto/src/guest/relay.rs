@@ -16,9 +16,11 @@ pub const DEFAULT_MAX_CONNECTIONS: usize = 900;
 
 /// The relay's link to the host, and its listeners.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct RelaySettings {
     /// Token that identifies this boot to the supervisor.
     #[serde(with = "token_hex")]
+    #[cfg_attr(test, schemars(with = "String", pattern("^[0-9a-fA-F]{32}$")))]
     pub boot_token: BootToken,
     /// Transport to the host.
     pub link: HostLink,
@@ -36,7 +38,7 @@ pub struct RelaySettings {
     /// Whether the supervisor may also connect to TCP ports that are not in `ingress`, except the relay's own.
     #[serde(default)]
     pub any_port: bool,
-    /// The only ports on which the relay falls back from `workload_ip` to `127.0.0.1`. `None` means all.
+    /// The only ports on which the relay falls back from `workload_ip` to `127.0.0.1`. Defaults to all.
     #[serde(default)]
     pub loopback_ports: Option<Vec<u16>>,
     /// Directory of the ingress sockets.
@@ -58,6 +60,7 @@ pub struct RelaySettings {
 
 /// The transport between the guest and its host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum HostLink {
     /// `AF_VSOCK`, for a microVM.
@@ -74,6 +77,7 @@ pub enum HostLink {
 
 /// A target in the guest that the supervisor may connect to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum IngressTarget {
     /// A TCP port of the app on 127.0.0.1.
@@ -84,6 +88,7 @@ pub enum IngressTarget {
 
 /// A destination that has a dedicated address inside the guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Dependency {
     /// The host name that the app uses and the policy matches.

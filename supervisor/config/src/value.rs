@@ -43,6 +43,7 @@ pub(crate) fn federated(value: &DeValue<'_>) -> ParseResult<crate::FederatedConf
     let table = value.as_table().ok_or_else(|| InvalidValueError::new("is not a table", remedy))?;
     let known_keys = ["trust_domain", "bundle", "name"];
     if let Some((key, _)) = table.iter().find(|(key, _)| !known_keys.contains(&key.get_ref().as_ref())) {
+        let remedy = format!("remove it; expected one of: {}", known_keys.join(", "));
         return Err(InvalidValueError::new(format!("has unknown key {:?}", key.get_ref()), remedy));
     }
 

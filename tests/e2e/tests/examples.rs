@@ -419,7 +419,7 @@ fn help(program: &str, subcommand: &[&str]) -> Output {
 }
 
 /// Returns the text of every Markdown file in the workspace, by relative path.
-fn markdown_files() -> BTreeMap<String, String> {
+pub(crate) fn markdown_files() -> BTreeMap<String, String> {
     text_files().into_iter().filter(|(path, _)| is_markdown(path)).collect()
 }
 
@@ -509,7 +509,7 @@ fn text_until(events: &mut Parser<'_>, end: TagEnd) -> String {
 }
 
 /// Returns the backticked names in the first column of the tables whose first heading is `heading`.
-fn first_cells(markdown: &str, heading: &str) -> BTreeSet<String> {
+pub(crate) fn first_cells(markdown: &str, heading: &str) -> BTreeSet<String> {
     let start = format!("\n| {heading} |");
     let rows = markdown.split(&start).skip(1).flat_map(|table| table.lines().take_while(|row| !row.is_empty()).skip(2));
     let cells = rows.filter_map(|row| row.split('|').nth(1));

@@ -18,6 +18,7 @@ mod node_vm;
 mod ordinary_user;
 mod package;
 mod scenario;
+mod schemas;
 mod source;
 mod upgrade;
 mod upgrade_script;

@@ -7,8 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use toml::{Table, Value};
 
-/// A name that resembles no valid one, so that both serde and the parser respond with a list of those.
-const PROBE: &str = "zzzzzzzzzzzz";
+use crate::json_schema::{FileFormat, PROBE};
 
 /// A parser, and valid examples that together use each of its keys.
 pub struct ConfigSchema {
@@ -51,6 +50,18 @@ impl ConfigSchema {
         for (header, keys) in keys_by_header {
             self.assert_names::<T>(&format!("{header}\n{PROBE} = 1"), &keys);
         }
+    }
+
+    /// Returns the parser and the examples, for a comparison with the JSON Schema `name`.
+    pub fn file_format(&self, name: &'static str) -> FileFormat {
+        let parse_text = self.parse;
+        let parse = move |file: &serde_json::Value| {
+            let table: Table = serde_json::from_value(file.clone()).map_err(|error| error.to_string())?;
+            parse_text(&table.to_string()).map_err(|report| report.to_string())
+        };
+
+        let examples = self.examples().iter().map(|example| serde_json::json!(example)).collect();
+        FileFormat { name, examples, parse: Box::new(parse) }
     }
 
     fn examples(&self) -> Vec<Table> {

@@ -9,6 +9,7 @@
 
 mod audit_schema;
 mod free_port;
+pub mod json_schema;
 pub mod kata;
 pub mod kernel;
 pub mod latency;
@@ -27,6 +28,8 @@ pub mod bundles;
 mod client;
 #[cfg(feature = "config")]
 pub mod config_schema;
+#[cfg(feature = "config")]
+pub mod config_tables;
 #[cfg(feature = "node")]
 pub mod http;
 #[cfg(feature = "node")]

@@ -90,8 +90,7 @@ fn schema() -> Json {
 
 #[test]
 fn published_schema_is_current() {
-    let document: Json = serde_json::from_str(include_str!("../../../../docs/schemas/rules.schema.json")).unwrap();
-    assert!(document == schema(), "regenerate it: cargo run -p nova-policy -- schema > docs/schemas/rules.schema.json");
+    nova_testkit::json_schema::assert_published("rules", &schema());
 }
 
 fn conforms(schema: &Json, text: &str) -> bool {

@@ -151,9 +151,7 @@ fn schema_matches_profile_and_docs() {
         assert_eq!(keys(properties), keys(original.pointer(profile_path).expect(profile_path)), "{schema_path}");
     }
 
-    let document: Json = serde_json::from_str(include_str!("../../../../docs/schemas/profiles.schema.json")).unwrap();
-    let remedy = "cargo run -p nova-policy -- profile schema > docs/schemas/profiles.schema.json";
-    assert!(document == schema, "schema is out of date: {remedy}");
+    nova_testkit::json_schema::assert_published("profiles", &schema);
 }
 
 #[test]

@@ -1,8 +1,11 @@
-//! Checks that [`ConfigFile`] and the parser agree on every section, key and type.
+//! Checks that [`ConfigFile`], the JSON Schema and the parser agree on every section, key and type.
 
 use std::path::Path;
 
 use nova_testkit::config_schema::ConfigSchema;
+use nova_testkit::config_tables::{self, one_or_many};
+use nova_testkit::json_schema::assert_published;
+use serde_json::json;
 
 use super::ConfigFile;
 use crate::Config;
@@ -135,4 +138,38 @@ fn parser_accepts_serialized_files() {
 #[test]
 fn has_same_keys_as_parser() {
     SCHEMA.assert_same_keys::<ConfigFile>();
+}
+
+#[test]
+fn published_schema_is_current() {
+    let page = include_str!("../../../../docs/reference/configuration.md");
+    let required = ["node", "endpoints", "policy", "identity", "guests", "audit", "admin"];
+    let mut schema = config_tables::generate("nova-supervisor configuration", page, &required);
+
+    // The page has no rows for the contents of these two tables.
+    let hosts = &mut schema["properties"]["resolver"]["properties"]["hosts"];
+    hosts["additionalProperties"] = one_or_many(json!({"type": "string"}));
+    hosts["additionalProperties"]["minItems"] = json!(1);
+
+    let federated = &mut schema["properties"]["identity"]["properties"]["federated"];
+    *federated = one_or_many(json!({
+        "description": federated["description"],
+        "type": "object",
+        "additionalProperties": false,
+        "required": ["trust_domain"],
+        "properties": {
+            "trust_domain": {"type": "string", "description": "The foreign trust domain, without `spiffe://`."},
+            "bundle": {"type": "string", "description": "PEM file of its CAs. Optional with SPIRE."},
+            "name": {"type": "string", "description": "The name that rules use in `external_ca`."},
+        },
+    }));
+
+    assert_published("supervisor", &schema);
+    SCHEMA.file_format("supervisor").assert_same_keys();
+}
+
+#[test]
+#[ignore = "needs interop tools (Python with jsonschema)"]
+fn published_schema_agrees_with_parser() {
+    SCHEMA.file_format("supervisor").assert_same_verdicts();
 }

@@ -1,8 +1,10 @@
-//! Checks that [`ConfigFile`] and the parser agree on every section, key and type.
+//! Checks that [`ConfigFile`], the JSON Schema and the parser agree on every section, key and type.
 
 use std::path::Path;
 
 use nova_testkit::config_schema::ConfigSchema;
+use nova_testkit::config_tables;
+use nova_testkit::json_schema::assert_published;
 
 use super::ConfigFile;
 use crate::Config;
@@ -42,4 +44,21 @@ fn parser_accepts_serialized_files() {
 #[test]
 fn has_same_keys_as_parser() {
     SCHEMA.assert_same_keys::<ConfigFile>();
+}
+
+#[test]
+fn published_schema_is_current() {
+    let page = include_str!("../../../../docs/reference/syscalls.md");
+    let section = page.split("\n## ").find(|section| section.starts_with("Configuration")).unwrap();
+    let required = ["node", "endpoints", "profiles", "guests", "audit", "admin"];
+    let schema = config_tables::generate("nova-syscall-supervisor configuration", section, &required);
+
+    assert_published("syscalls", &schema);
+    SCHEMA.file_format("syscalls").assert_same_keys();
+}
+
+#[test]
+#[ignore = "needs interop tools (Python with jsonschema)"]
+fn published_schema_agrees_with_parser() {
+    SCHEMA.file_format("syscalls").assert_same_verdicts();
 }
