@@ -1,8 +1,69 @@
-//! Checks that keep the test suite itself trustworthy.
+//! Checks that keep the test suite and the book trustworthy.
 
 use std::fs;
 
-use crate::source::{root, rust_files};
+use regex::Regex;
+
+use crate::examples::markdown_files;
+use crate::source::{document, root, rust_files};
+
+/// Pages for contributors, and generated pages that cite their tests.
+const PAGES_ABOUT_SOURCE: [&str; 3] = ["docs/contributing/", "docs/concepts/evidence.md", "docs/concepts/benchmarks"];
+/// A Rust file, a source directory, an item, a crate, or the repository's copy of an installed file.
+const SOURCE_REFERENCE: &str = r"(?x)
+    \w\.rs(?:[^\w/]|$) | \b(?:common|frontends|images|policy|proto|relay-guest|supervisor|tests|xtask)(?:/[\w-]+)*/src\b
+    | \bnova_\w+::\w | `nova[\w-]+`\s+crate | crate\s+`nova
+    | \bproto/proto\b | \bdeploy/(?:kata|nginx|observability|ovs)\b";
+/// The constants whose names a reference page repeats, as the source file, a pattern for the constants, and the page.
+const DOCUMENTED_LISTS: [(&str, &str, &str); 4] = [
+    ("policy/engine/src/credential_names.rs", r"\w+", "credentials.md"),
+    ("policy/profile/src/tables.rs", "RISKY_SYSCALLS", "syscalls.md"),
+    ("proto/src/syscalls/never.rs", "ALWAYS_DENIED|GUARDS", "syscalls.md"),
+    ("relay-guest/src/init/container/seccomp.rs", "DEBUGGING|ALSO_DENIED", "guest.md"),
+];
+
+#[test]
+fn guides_do_not_cite_source() {
+    let pattern = Regex::new(SOURCE_REFERENCE).unwrap();
+    for sample in ["`push.rs`", "proto/src/admin", "nova_kata::push", "the `nova-kata` crate", "deploy/nginx/a.conf"] {
+        assert!(pattern.is_match(sample), "{sample}");
+    }
+
+    let mut errors = Vec::new();
+    for (path, mut text) in markdown_files() {
+        let is_for_users = path.starts_with("docs/") || path.starts_with("deploy/");
+        if !is_for_users || PAGES_ABOUT_SOURCE.iter().any(|prefix| path.starts_with(prefix)) {
+            continue;
+        }
+
+        // Log targets look like Rust paths, and users type them into filters.
+        if path == "docs/reference/logging.md" {
+            text = text.replace("nova_supervisor::", "");
+        }
+
+        for found in pattern.find_iter(&text) {
+            let line = text[..found.start()].split('\n').count();
+            errors.push(format!("{path}:{line}: {}", found.as_str()));
+        }
+    }
+
+    assert!(errors.is_empty(), "state the fact, or name the installed file:\n{}", errors.join("\n"));
+}
+
+#[test]
+fn documented_lists_are_complete() {
+    let literal = Regex::new(r#""(\w+)""#).unwrap();
+    for (file, constants, page) in DOCUMENTED_LISTS {
+        let definition = Regex::new(&format!(r"(?s)const (?:{constants}):.*?\];")).unwrap();
+        let lists: String = definition.find_iter(&document(file)).map(|found| found.as_str()).collect();
+        assert!(literal.is_match(&lists), "{file} has no {constants}");
+
+        let text = document(&format!("docs/reference/{page}"));
+        for name in literal.captures_iter(&lists) {
+            assert!(text.contains(&format!("`{}`", &name[1])), "add {} to {page}", &name[1]);
+        }
+    }
+}
 
 #[test]
 fn conformance_links_to_existing_code() {
