@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use nova_daemon::backoff::Backoff;
-use nova_daemon::net::grpc::UnixConnector;
+use nova_daemon::net::grpc::{PING_INTERVAL, PING_TIMEOUT, UnixConnector};
 use nova_daemon::{error_chain, file_watch};
 use nova_model::DedicatedWorkload;
 use nova_proto::admin::{Problem, ProblemCode};
@@ -36,8 +36,6 @@ const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const ACK_CHANNEL_CAPACITY: usize = 64;
 /// Maximum message size in bytes, far above the snapshot of a full node.
 const MAX_MESSAGE_BYTES: usize = 32 * 1024 * 1024;
-/// HTTP/2 keepalive interval and timeout, which detect a hung node agent.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// How this instance identifies itself in the `Hello` message.
 #[derive(Debug, Clone)]
@@ -146,8 +144,8 @@ impl AgentClient {
         let connector = UnixConnector::new(self.socket.clone(), self.agent_uid, remedy);
         Endpoint::from_static("http://novalet.invalid")
             .connect_timeout(CONNECT_TIMEOUT)
-            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(KEEPALIVE_INTERVAL)
+            .http2_keep_alive_interval(PING_INTERVAL)
+            .keep_alive_timeout(PING_TIMEOUT)
             .keep_alive_while_idle(true)
             .initial_stream_window_size(proto::STREAM_WINDOW)
             .initial_connection_window_size(proto::CONNECTION_WINDOW)

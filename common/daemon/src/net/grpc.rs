@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use tonic::codegen::Service;
@@ -12,6 +13,14 @@ use tonic::codegen::http::Uri;
 
 use super::peer;
 use super::unix::UnixStream;
+
+/// Interval between the HTTP/2 pings with which a client detects a hung server. The socket itself reports a dead one.
+///
+/// By default, grpc-go closes a connection that pings more often than every five minutes (gRFC A8). Clients must also
+/// leave hyper's adaptive window off, because it measures with pings.
+pub const PING_INTERVAL: Duration = Duration::from_mins(6);
+/// Timeout for the response to a ping.
+pub const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A connector for [`Endpoint::connect_with_connector`](tonic::transport::Endpoint::connect_with_connector) that dials
 /// one Unix socket and verifies the server's UID. The endpoint's URI is ignored.

@@ -18,7 +18,7 @@ use std::time::Duration;
 use clap::Args;
 use nova_daemon::backoff::Backoff;
 use nova_daemon::error_chain;
-use nova_daemon::net::grpc::UnixConnector;
+use nova_daemon::net::grpc::{PING_INTERVAL, PING_TIMEOUT, UnixConnector};
 use nova_proto::node::node_control_client::NodeControlClient;
 use nova_proto::node::node_report::Kind;
 use nova_proto::node::{Applied, Node, NodeReport};
@@ -43,8 +43,6 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(10);
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 /// Maximum reconnect delay.
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
-/// HTTP/2 keepalive interval and timeout, which detect a hung controller.
-const KEEP_ALIVE: Duration = Duration::from_secs(20);
 /// Maximum message size in bytes.
 const MAX_MESSAGE_SIZE: usize = 32 * 1024 * 1024;
 /// Capacity of the outgoing report queue.
@@ -268,8 +266,8 @@ impl ControllerClient {
 async fn connect(connector: UnixConnector) -> Result<Channel, ControllerError> {
     Endpoint::from_static("http://controller.invalid")
         .connect_timeout(RPC_TIMEOUT)
-        .http2_keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE)
+        .http2_keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(true)
         .connect_with_connector(connector)
         .await
