@@ -19,11 +19,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the audit log must keep failing, or keep working, before traffic moves to the other instance or back.
 const DEBOUNCE_PERIOD: Duration = Duration::from_secs(3);
 
-/// Reports to `control` how many instances serve the same endpoints file.
-pub(super) async fn watch_instance_count(pair: InstancePair, file: PathBuf, control: ControlHandle) {
-    let mut peer = pair.watch_peer_reader(&normalize_lexically(&file));
+/// Reports to `control` whether another instance has the same `source`, an endpoints file or a control socket.
+pub(super) async fn watch_instance_count(pair: InstancePair, source: PathBuf, control: ControlHandle) {
+    let mut peer = pair.watch_peer_reader(&normalize_lexically(&source));
     while let Some(is_present) = peer.next().await {
-        control.set_live_slots(1 + u32::from(is_present));
+        control.endpoint_table().budget().set_has_peer(is_present);
     }
 }
 

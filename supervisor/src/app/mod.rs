@@ -365,6 +365,9 @@ fn start_endpoint_source(
     feed: &Arc<BundleFeed>,
     pair: InstancePair,
 ) {
+    let (EndpointSource::Control { socket: source, .. } | EndpointSource::File { path: source }) = &config.endpoints;
+    tokio::spawn(instances::watch_instance_count(pair, source.clone(), control.clone()));
+
     match &config.endpoints {
         EndpointSource::Control { socket, novalet_uid } => {
             let client = AgentClient {
@@ -383,7 +386,6 @@ fn start_endpoint_source(
             tokio::spawn(client.run());
         }
         EndpointSource::File { path } => {
-            tokio::spawn(instances::watch_instance_count(pair, path.clone(), control.clone()));
             tokio::spawn(preflight::endpoints_file(config, path).run(control.clone()));
         }
     }

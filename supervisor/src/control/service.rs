@@ -63,7 +63,8 @@ impl ControlHandle {
         (control, service.run(queue))
     }
 
-    /// Sets the number of instances, including this one, across which endpoint caps and rates are divided.
+    /// Sets the number of instances, including this one, across which endpoint caps and rates are divided. It is
+    /// 0 if the node agent does not count them.
     pub(crate) fn set_live_slots(&self, live_slots: u32) {
         self.endpoints.budget().set_live_slots(live_slots);
     }

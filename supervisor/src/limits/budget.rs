@@ -20,7 +20,7 @@
 //! the new share stay open.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use super::memory::MemoryCounter;
 
@@ -32,6 +32,8 @@ pub struct ConnectionBudget {
     endpoints: AtomicUsize,
     shared_used: AtomicUsize,
     live_slots: AtomicUsize,
+    /// Whether this instance is connected to another. It counts while `live_slots` is 0.
+    has_peer: AtomicBool,
     memory: Arc<MemoryCounter>,
 }
 
@@ -64,7 +66,8 @@ impl ConnectionBudget {
             spare,
             endpoints: AtomicUsize::new(0),
             shared_used: AtomicUsize::new(0),
-            live_slots: AtomicUsize::new(1),
+            live_slots: AtomicUsize::new(0),
+            has_peer: AtomicBool::new(false),
             memory: MemoryCounter::with_limit(memory),
         })
     }
@@ -83,15 +86,23 @@ impl ConnectionBudget {
         &self.memory
     }
 
-    /// Sets how many instances serve the same endpoints. 0 means unset and counts as 1.
+    /// Sets how many instances serve the same endpoints. 0 means unknown.
     pub(crate) fn set_live_slots(&self, live_slots: u32) {
-        let live_slots = usize::try_from(live_slots.max(1)).unwrap_or(usize::MAX);
+        let live_slots = usize::try_from(live_slots).unwrap_or(usize::MAX);
         self.live_slots.store(live_slots, Ordering::Relaxed);
+    }
+
+    /// Sets whether another instance has the same endpoint source. A count from the node agent takes precedence.
+    pub(crate) fn set_has_peer(&self, has_peer: bool) {
+        self.has_peer.store(has_peer, Ordering::Relaxed);
     }
 
     /// Returns how many instances serve the same endpoints, including this one.
     pub(super) fn live_slots(&self) -> usize {
-        self.live_slots.load(Ordering::Relaxed)
+        match self.live_slots.load(Ordering::Relaxed) {
+            0 => 1 + usize::from(self.has_peer.load(Ordering::Relaxed)),
+            reported => reported,
+        }
     }
 
     fn guaranteed(&self) -> usize {

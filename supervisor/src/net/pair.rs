@@ -8,8 +8,8 @@
 //! The same mechanism advertises which instance serves an on-node app's outbound calls, which arrive on a shared
 //! socket, and which instance holds an app's credentials. In these two cases the peer only probes the socket.
 //!
-//! Without a node agent to report the number of instances, two instances that read the same endpoints file stay
-//! connected for as long as both run.
+//! Two instances with the same endpoints file or control socket stay connected for as long as both run, in case no
+//! node agent reports their number.
 
 use std::convert::Infallible;
 use std::fmt::Display;

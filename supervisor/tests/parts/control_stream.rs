@@ -1,5 +1,7 @@
 //! The control service against a fake node agent and a fake data plane.
 
+use std::sync::atomic::Ordering;
+
 use futures_util::FutureExt;
 use nova_audit::Reason;
 use nova_proto::admin::ProblemCode;
@@ -505,4 +507,48 @@ async fn backlog_of_small_messages_does_not_reset_stream() {
     }
 
     while session.wait_for_applied().await < last {}
+}
+
+/// Returns an upsert with only the fields of the original design, a boot token and credentials. Protobuf omits
+/// the others, which have their defaults.
+fn design_upsert(state: State) -> Op {
+    let port = proto::Port { name: "https".into(), port: 443, target_port: 8080, ..proto::Port::default() };
+    Op::Upsert(proto::Endpoint {
+        workload_id: "x".into(),
+        spiffe_id: "spiffe://dev.invalid/t/t/w/x".into(),
+        pod_uid: "a".into(),
+        generation: 0,
+        workload_ip: "10.64.3.21".into(),
+        backend: Some(proto::endpoint::Backend::VsockCid(21)),
+        ports: vec![port],
+        isolation: "shared".into(),
+        state: state as i32,
+        boot_token: vec![7; 16],
+        credentials: vec!["stripe".into()],
+        ..proto::Endpoint::default()
+    })
+}
+
+#[tokio::test]
+async fn follows_design_lifecycle() {
+    let node = TestNode::start();
+    node.routes.are_missing.store(true, Ordering::SeqCst);
+    let (_agent, mut session) = connect_agent(&node).await;
+    session.send_with_revision(0, 0, snapshot(Vec::new())).await;
+    assert_eq!(session.wait_for_applied().await, 0);
+
+    session.send_with_revision(0, 0, design_upsert(State::Pending)).await;
+    assert_eq!(session.wait_for_phase("a", 0, Phase::Healthy).await.reason, "route_missing");
+    assert_eq!(node.endpoint("a").stage(), EndpointStage::Waiting);
+
+    node.routes.are_missing.store(false, Ordering::SeqCst);
+    session.send_with_revision(0, 0, design_upsert(State::Ready)).await;
+    session.wait_for_phase("a", 0, Phase::Serving).await;
+
+    session.send_with_revision(0, 0, design_upsert(State::Draining)).await;
+    session.wait_for_phase("a", 0, Phase::Drained).await;
+
+    node.routes.are_missing.store(true, Ordering::SeqCst);
+    session.send_with_revision(0, 0, remove("a", 0)).await;
+    until("the endpoint is removed", || node.table.load().iter().next().is_none()).await;
 }

@@ -146,16 +146,24 @@ impl DataPlane for FakeDataPlane {
     }
 }
 
-pub(crate) struct FakeRoutes(EventLog);
+pub(crate) struct FakeRoutes {
+    events: EventLog,
+    /// Whether the node agent has yet to add the routes.
+    pub(crate) are_missing: AtomicBool,
+}
 
 impl RouteManager for FakeRoutes {
     fn ensure(&self, ip: IpAddr) -> Result<(), RouteError> {
-        self.0.push(format!("route+ {ip}"));
+        if self.are_missing.load(Ordering::SeqCst) {
+            return Err(RouteError::Missing(ip));
+        }
+
+        self.events.push(format!("route+ {ip}"));
         Ok(())
     }
 
     fn release(&self, ip: IpAddr) -> Result<(), RouteError> {
-        self.0.push(format!("route- {ip}"));
+        self.events.push(format!("route- {ip}"));
         Ok(())
     }
 }
@@ -247,6 +255,7 @@ pub(crate) struct TestNode {
     pub(crate) control: ControlHandle,
     pub(crate) table: Arc<EndpointTable>,
     pub(crate) plane: Arc<FakeDataPlane>,
+    pub(crate) routes: Arc<FakeRoutes>,
     pub(crate) policy: Arc<FakePolicy>,
     pub(crate) identity: Arc<RecordingSource>,
     pub(crate) events: EventLog,
@@ -284,13 +293,14 @@ impl TestNode {
         let identity =
             Arc::new(RecordingSource { dev, subscriptions: subscriptions.clone(), subscribers: Mutex::default() });
 
+        let routes = Arc::new(FakeRoutes { events: events.clone(), are_missing: false.into() });
         let table = Arc::new(EndpointTable::default());
         let dir = tempfile::tempdir().unwrap();
         let services = Services {
             plane: plane.clone(),
             identity: identity.clone(),
             credentials: Arc::default(),
-            routes: Arc::new(FakeRoutes(events.clone())),
+            routes: routes.clone(),
             policy: policy.clone(),
             sockets: Arc::default(),
             addressing: Addressing::Routed,
@@ -301,7 +311,7 @@ impl TestNode {
 
         let (control, service) = ControlHandle::new(services);
         tokio::spawn(service);
-        Self { control, table, plane, policy, identity, events, subscriptions, _dir: dir }
+        Self { control, table, plane, routes, policy, identity, events, subscriptions, _dir: dir }
     }
 
     /// Spawns a client for the node agent at `socket`, which must be served by `agent_uid`.

@@ -43,7 +43,7 @@ impl Rule {
                 "connect",
             ),
             Self::RevisionsIncrease => (
-                "revisions increase within a stream",
+                "revisions increase within a stream, or stay 0",
                 "increment the revision on every table change and send it with the update",
                 PLACE_POD,
             ),
@@ -58,7 +58,7 @@ impl Rule {
                 "use --scenario lost-stream or restart",
             ),
             Self::LiveSlots => (
-                "live_slots is the number of connected supervisors",
+                "live_slots is the number of connected supervisors, or 0",
                 "send all supervisors a snapshot when one connects or disconnects, since they divide limits \
                  by this count",
                 PLACE_POD,

@@ -88,7 +88,7 @@ impl SlotView {
     /// Checks and applies an update, returning its changes.
     pub(crate) fn apply(&mut self, update: &EndpointUpdate, cx: &mut CheckContext<'_>) -> EndpointDelta {
         let EndpointUpdate { op, revision, epoch, live_slots } = update;
-        let live_slots = (*live_slots).max(1);
+        let live_slots = *live_slots;
 
         match self.revision {
             None => {
@@ -98,7 +98,8 @@ impl SlotView {
                 cx.results.record(Rule::SnapshotFirst, violation);
             }
             Some(last) => {
-                let violation = (*revision <= last).then(|| format!("revision {revision} followed {last}"));
+                let violation =
+                    (last != 0 && *revision <= last).then(|| format!("revision {revision} followed {last}"));
                 cx.results.record(Rule::RevisionsIncrease, violation);
             }
         }

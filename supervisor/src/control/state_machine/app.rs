@@ -126,12 +126,14 @@ impl AppMonitor {
         if is_lost { vec![Action::GuestLost, open] } else { vec![open] }
     }
 
-    /// Handles the result of opening ports: reports the phase and schedules the next check.
+    /// Handles the result of opening ports: reports the phase and schedules the next check. `route_error` is set while
+    /// the route is missing.
     pub(super) fn on_opened(
         &mut self,
         result: Result<(), OpenError>,
         latest_spec: &Arc<EndpointSpec>,
         svid: &SvidStatus,
+        route_error: Option<&str>,
         now: &Conditions,
     ) -> Vec<Action> {
         let mut actions = Vec::new();
@@ -143,6 +145,7 @@ impl AppMonitor {
                 actions.push(Action::Stage(EndpointStage::Serving));
                 (Phase::Serving, PhaseReason::Normal, String::new())
             }
+            Ok(()) if let Some(error) = route_error => self.evaluate_without_route(error, svid, now),
             Ok(()) => match self.evaluate(svid, now) {
                 Some(status) => status,
                 None => {
@@ -172,6 +175,18 @@ impl AppMonitor {
     /// Returns the phase for a healthy app whose requests would all be denied.
     fn blocked_phase(&self) -> Phase {
         if self.listeners == ListenerState::NotStarted { Phase::SvidReady } else { Phase::Unhealthy }
+    }
+
+    /// Returns the status of an endpoint whose route is missing, which is a fault only once the endpoint is READY.
+    fn evaluate_without_route(&self, error: &str, svid: &SvidStatus, now: &Conditions) -> (Phase, PhaseReason, String) {
+        match self.evaluate(svid, now) {
+            Some((Phase::Healthy, ..)) => (Phase::Healthy, PhaseReason::RouteMissing, error.to_owned()),
+            // The app may be failing because it cannot call out.
+            Some((phase, reason, message)) if self.spec.state == nova_model::State::Pending => {
+                (phase, reason, format!("{message}; it cannot call out until its route exists"))
+            }
+            _ => (Phase::SvidReady, PhaseReason::RouteMissing, error.to_owned()),
+        }
     }
 
     /// Returns the status to report, or `None` if the endpoint may start serving.

@@ -23,6 +23,9 @@
 //!  Closing --> Releasing --> Terminated (DRAINED)
 //! ```
 //!
+//! A node agent may add the route only after HEALTHY. An endpoint that lacks the agent's route therefore proceeds to
+//! `Running`, where its app is checked, but it carries no traffic until the route appears.
+//!
 //! An unhealthy app keeps its listeners unless the other instance can serve its clients (see `failover`). `Draining` is
 //! entered only from `Running`, since no earlier state has connections. `Closing` closes the acceptor and aborts all
 //! connections, and `Releasing` gives up the SVID, ports and route. The route is removed last, because without it open
@@ -97,8 +100,16 @@ enum RouteState {
     Held,
 }
 
-/// Exponential backoff state for a retried action.
+/// A route that the node agent has yet to add.
 #[derive(Debug)]
+struct AwaitedRoute {
+    retry: Retry,
+    /// The result of the last lookup, with its remedy.
+    message: String,
+}
+
+/// Exponential backoff state for a retried action.
+#[derive(Debug, Clone, Copy)]
 struct Retry {
     delay: Duration,
     /// Time of the next attempt, or `None` while one is in progress.
@@ -124,6 +135,7 @@ pub(crate) struct EndpointStateMachine {
     backend: Backend,
     svid: SvidStatus,
     route: RouteState,
+    awaited_route: Option<AwaitedRoute>,
     failover: FailoverState,
     state: LifecycleState,
     last_report: Option<(Phase, PhaseReason, String)>,
@@ -141,6 +153,7 @@ impl EndpointStateMachine {
             backend,
             svid,
             route: RouteState::None,
+            awaited_route: None,
             failover: FailoverState::Inactive,
             state: LifecycleState::New,
             last_report: None,
@@ -159,7 +172,7 @@ impl EndpointStateMachine {
             Event::Policy => self.reconcile_app(),
             Event::Opened(result) => self.open_result(result, now),
             Event::Routed(result) => self.route_result(result, now),
-            Event::CredentialsFetched => self.enable_egress(),
+            Event::CredentialsFetched => self.start_running(),
             Event::Checked { result, is_gone } => {
                 if let LifecycleState::Running(app) = &mut self.state {
                     self.actions.extend(app.on_checked(result, is_gone));
@@ -182,7 +195,10 @@ impl EndpointStateMachine {
         match &self.state {
             LifecycleState::Opening(retry) | LifecycleState::AddingRoute(retry) => retry.next_attempt,
             LifecycleState::AwaitingSvid(deadline) | LifecycleState::Suspended(deadline) => *deadline,
-            LifecycleState::Running(app) => app.next_timeout(),
+            LifecycleState::Running(app) => {
+                let next_lookup = self.awaited_route.as_ref().and_then(|route| route.retry.next_attempt);
+                app.next_timeout().into_iter().chain(next_lookup).min()
+            }
             LifecycleState::Draining { next_poll, .. } | LifecycleState::Closing { next_poll, .. } => Some(*next_poll),
             LifecycleState::New
             | LifecycleState::FetchingCredentials
@@ -218,6 +234,8 @@ impl EndpointStateMachine {
                 self.actions.extend([Action::CancelPending, Action::Stage(EndpointStage::Waiting)]);
                 self.open();
             }
+            // READY usually follows the route. The result of the lookup rechecks the app.
+            (LifecycleState::Running(_), None) if self.awaited_route.is_some() => self.request_route(),
             (_, None) => self.reconcile_app(),
         }
     }
@@ -246,7 +264,8 @@ impl EndpointStateMachine {
                 }
             },
             LifecycleState::Running(app) => {
-                let actions = app.on_opened(opened, &self.desired.spec, &self.svid, now);
+                let route_error = self.awaited_route.as_ref().map(|route| route.message.as_str());
+                let actions = app.on_opened(opened, &self.desired.spec, &self.svid, route_error, now);
                 self.actions.extend(actions);
             }
             _ => {}
@@ -289,11 +308,16 @@ impl EndpointStateMachine {
 
     /// Adds the route to the endpoint's addresses or, with external routes, waits for it to appear.
     fn add_route(&mut self) {
+        self.awaited_route = None;
         self.state = LifecycleState::AddingRoute(Retry::new(&self.timing));
         self.request_route();
     }
 
     fn request_route(&mut self) {
+        if let Some(route) = &mut self.awaited_route {
+            route.retry.next_attempt = None;
+        }
+
         // A request that is already in flight will do.
         if self.route != RouteState::Requested {
             self.route = RouteState::Requested;
@@ -305,28 +329,56 @@ impl EndpointStateMachine {
         self.route = if routed.is_ok() { RouteState::Held } else { RouteState::None };
         match &mut self.state {
             LifecycleState::AddingRoute(retry) => match routed {
-                Ok(()) => {
-                    self.state = LifecycleState::FetchingCredentials;
-                    self.actions.push(Action::FetchCredentials);
-                }
+                Ok(()) => self.fetch_credentials(),
                 Err(error) => {
                     retry.schedule(&self.timing, now);
-                    // Report SVID_READY, because an external route manager waits for it before adding the route.
+                    let retry = *retry;
+
+                    // Report SVID_READY, because the node agent may wait for it before adding the route.
                     self.report(Phase::SvidReady, PhaseReason::RouteMissing, error.to_string());
+                    if matches!(error, RouteError::Missing(_)) {
+                        self.awaited_route = Some(AwaitedRoute { retry, message: error.to_string() });
+                        self.fetch_credentials();
+                    }
                 }
             },
+            LifecycleState::Running(_) => self.awaited_route_result(routed, now),
             LifecycleState::Releasing { .. } => self.release(),
             _ => {}
         }
     }
 
-    fn enable_egress(&mut self) {
+    fn awaited_route_result(&mut self, routed: Result<(), RouteError>, now: &Conditions) {
+        let Some(route) = &mut self.awaited_route else { return };
+        match routed {
+            Ok(()) => {
+                self.awaited_route = None;
+                self.actions.push(Action::Stage(EndpointStage::EgressOnly));
+            }
+            Err(error) => {
+                route.retry.schedule(&self.timing, now);
+                route.message = error.to_string();
+            }
+        }
+
+        self.reconcile_app();
+    }
+
+    fn fetch_credentials(&mut self) {
+        self.state = LifecycleState::FetchingCredentials;
+        self.actions.push(Action::FetchCredentials);
+    }
+
+    fn start_running(&mut self) {
         if !matches!(self.state, LifecycleState::FetchingCredentials) {
             return;
         }
 
-        self.actions.push(Action::Stage(EndpointStage::EgressOnly));
-        self.report(Phase::SvidReady, PhaseReason::Normal, "the app can make outbound calls");
+        if self.awaited_route.is_none() {
+            self.actions.push(Action::Stage(EndpointStage::EgressOnly));
+            self.report(Phase::SvidReady, PhaseReason::Normal, "the app can make outbound calls");
+        }
+
         let (app, check) = AppMonitor::new(&self.desired.spec, &self.timing);
         self.state = LifecycleState::Running(app);
         self.actions.push(check);
@@ -381,7 +433,10 @@ impl EndpointStateMachine {
                 *deadline = None;
                 self.resume();
             }
-            LifecycleState::Running(app) => self.actions.push(app.check(&self.desired.spec)),
+            LifecycleState::Running(app) if app.next_timeout().is_some_and(|due| due <= now.time) => {
+                self.actions.push(app.check(&self.desired.spec));
+            }
+            LifecycleState::Running(_) => self.request_route(),
             LifecycleState::Draining { reason, deadline, next_poll, poll_interval } => {
                 let reason = *reason;
                 let deadline = *deadline;

@@ -18,10 +18,12 @@ const HANDOVER_MARGIN: Duration = Duration::from_secs(2);
 impl EndpointStateMachine {
     pub(super) fn termination(&mut self, end: StopMode, now: &Conditions) {
         self.actions.push(Action::CancelPending);
+
+        let has_traffic = matches!(self.state, LifecycleState::Running(_)) && self.awaited_route.is_none();
         match end {
             // Only a running endpoint has connections to finish. In any other state, the `Draining` stage would allow
-            // egress without an SVID, or after its revocation.
-            StopMode::Drain(reason) if matches!(self.state, LifecycleState::Running(_)) => {
+            // egress without a route or an SVID, or after its revocation.
+            StopMode::Drain(reason) if has_traffic => {
                 self.actions.push(Action::Stage(EndpointStage::Draining));
                 let deadline = now.time + self.desired.spec.drain_timeout;
                 // Poll immediately, but only after the data plane has seen the new stage.

@@ -9,9 +9,12 @@ use std::{fs, thread};
 
 use nix::sys::signal::Signal;
 use nova_testkit::namespaces::enter_netns_with_loopback;
+use nova_testkit::node::fake_agent::{FakeNodeAgent, snapshot};
 use nova_testkit::node::pair::SecondSupervisor;
 use nova_testkit::node::relay::TestRelay;
-use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, TlsClient, Upstream, client_config, dial, wait_until};
+use nova_testkit::{
+    EndpointSource, HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, TlsClient, Upstream, client_config, dial, wait_until,
+};
 use serde_json::json;
 
 use self::support::{connect_clients, connect_via_relay, decision_ids, ingress_succeeds, proxy_request_succeeds};
@@ -131,13 +134,36 @@ fn splits_connection_limit_between_instances() {
     for options in [options().with_agent(), options()] {
         let node = Node::start_with(options);
         let second = SecondSupervisor::start_serving(&node);
-        node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
-        spawn_stalled_clients(&node);
-        wait_until("each instance holds half the limit", || {
-            (node.open_connections("service-a"), second.open_connections("service-a")) == (4, 4)
-        });
-        second.kill();
-        spawn_stalled_clients(&node);
-        wait_until("the survivor holds the whole limit", || node.open_connections("service-a") == 8);
+        assert_splits_limit(&node, &second);
     }
+}
+
+#[test]
+fn splits_limit_without_live_slots() {
+    let options = NodeOptions::default().with_limits("service-a", json!({"max_connections": 8}));
+    let node = Node::start_with(NodeOptions { source: EndpointSource::Test, ..options });
+    let second = SecondSupervisor::start(&node);
+
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let mut agent = runtime.block_on(async { FakeNodeAgent::start_at(node.dir.path().join("novalet.sock")) });
+    let mut sessions = [(); 2].map(|()| runtime.block_on(agent.accept()).0);
+    for session in &mut sessions {
+        runtime.block_on(session.send_with_revision(0, 0, snapshot(node.endpoint_messages())));
+    }
+
+    node.wait_serving(&["service-a"]);
+    wait_until("both instances serve", || second.endpoint("service-a").is_some_and(|row| row["stage"] == "serving"));
+    assert_splits_limit(&node, &second);
+}
+
+fn assert_splits_limit(node: &Node, second: &SecondSupervisor) {
+    node.guest(POD_A).serve(|mut link, _| drop(link.read_remaining()));
+    spawn_stalled_clients(node);
+    wait_until("each instance holds half the limit", || {
+        (node.open_connections("service-a"), second.open_connections("service-a")) == (4, 4)
+    });
+
+    second.kill();
+    spawn_stalled_clients(node);
+    wait_until("the survivor holds the whole limit", || node.open_connections("service-a") == 8);
 }

@@ -1,8 +1,8 @@
 //! Files that the node agent has the supervisor read at once.
 
-use nova_proto::control::Reload;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::supervisor_ack::Kind;
+use nova_proto::control::{Reload, Reloaded};
 use nova_testkit::node::fake_agent::{self, FakeNodeAgent};
 use nova_testkit::{EndpointSource, Node, NodeOptions, wait_until};
 
@@ -27,12 +27,25 @@ fn confirms_reload_after_reading_files() {
     assert_eq!(connect(&node, "b.dns.test:8080"), 502);
 
     runtime.block_on(session.send(Op::Reload(Reload {})));
-    let reloaded = loop {
-        if let Kind::Reloaded(reloaded) = runtime.block_on(session.next()) {
-            break reloaded;
-        }
-    };
+    let reloaded = runtime.block_on(wait_for_reloaded(&mut session));
     assert_eq!(connect(&node, "a.dns.test:8080"), 200);
     assert_eq!(reloaded.revision, 2);
     assert!(reloaded.bundle_serial.is_some() && !reloaded.bundle_reason.is_empty(), "{reloaded:?}");
+
+    // An agent without revisions also gets a response to each request.
+    drop(session);
+    let (mut session, _) = runtime.block_on(agent.accept());
+    runtime.block_on(session.send_with_revision(0, 0, fake_agent::snapshot(node.endpoint_messages())));
+    for _ in 0..2 {
+        runtime.block_on(session.send_with_revision(0, 0, Op::Reload(Reload {})));
+        assert_eq!(runtime.block_on(wait_for_reloaded(&mut session)).revision, 0);
+    }
+}
+
+async fn wait_for_reloaded(session: &mut fake_agent::Session) -> Reloaded {
+    loop {
+        if let Kind::Reloaded(reloaded) = session.next().await {
+            return reloaded;
+        }
+    }
 }

@@ -91,7 +91,12 @@ impl Checker {
     }
 
     fn has_current_slot_count(&self, view: &SlotView) -> bool {
-        view.live_slots().and_then(|live_slots| usize::try_from(live_slots).ok()) == Some(self.reports.connected.len())
+        match view.live_slots() {
+            None => false,
+            // The supervisors then count each other.
+            Some(0) => true,
+            Some(count) => usize::try_from(count) == Ok(self.reports.connected.len()),
+        }
     }
 }
 

@@ -217,6 +217,22 @@ fn detects_restart_on_reconnect() {
 }
 
 #[test]
+fn accepts_updates_without_counters() {
+    let mut agent = FakeAgent { checker: Checker::default(), revision: 0, at: Duration::ZERO };
+    for slot in [0, 1] {
+        agent.checker.on_connect(slot);
+        for op in [Op::Snapshot(Snapshot::default()), Op::Upsert(pod("a", 0))] {
+            let update = EndpointUpdate { op: Some(op), ..EndpointUpdate::default() };
+            agent.checker.on_update(Duration::ZERO, slot, &update);
+        }
+    }
+
+    agent.checker.check_live_slots();
+    assert!(agent.checker.is_settled(false));
+    assert_eq!(agent.violations(), NONE);
+}
+
+#[test]
 fn checks_live_slots_only_when_settled() {
     let mut agent = FakeAgent::new();
     agent.upsert(&pod("a", 1));

@@ -25,6 +25,7 @@ enum Op {
     Block(bool),
     Respond(bool),
     Route(bool),
+    MissRoute,
     Connections(usize),
     OtherInstance(bool),
     Wait(u64),
@@ -49,6 +50,7 @@ fn any_op() -> impl Strategy<Value = Op> {
         1 => prop::bool::weighted(0.2).prop_map(Op::Block),
         8 => prop::bool::weighted(0.8).prop_map(Op::Respond),
         8 => prop::bool::weighted(0.8).prop_map(Op::Route),
+        4 => Just(Op::MissRoute),
         2 => (0..3_usize).prop_map(Op::Connections),
         3 => any::<bool>().prop_map(Op::OtherInstance),
         8 => (0..3_000_u64).prop_map(Op::Wait),
@@ -87,6 +89,7 @@ fn apply(sim: &mut Simulator, op: Op, is_hybrid: bool) {
         Op::Block(is_blocked) => sim.is_blocked = is_blocked,
         Op::Respond(succeeds) => sim.respond(succeeds),
         Op::Route(succeeds) => sim.complete_route(succeeds),
+        Op::MissRoute => sim.miss_route(),
         Op::Connections(open) => sim.open = open,
         Op::OtherInstance(serves) => sim.set_other_serving(serves),
         Op::Wait(millis) => sim.wait(Duration::from_millis(millis)),
@@ -168,6 +171,42 @@ fn blocks_egress_until_route_exists() {
     sim.respond(true);
     assert_eq!(sim.last_report(), (Phase::SvidReady, PhaseReason::Normal));
     assert_eq!(sim.stage, EndpointStage::EgressOnly);
+}
+
+fn healthy_without_route() -> Simulator {
+    let mut sim = Simulator::new(make_spec(&[1], false, false));
+    sim.miss_route();
+    sim.respond(true);
+    sim.respond(true);
+    assert_eq!(sim.last_report(), (Phase::Healthy, PhaseReason::RouteMissing));
+    sim
+}
+
+#[test]
+fn ready_finds_new_route_at_once() {
+    let mut sim = healthy_without_route();
+    sim.reports.clear();
+    sim.update_desired(|desired| desired.spec = make_spec(&[1], false, true));
+    sim.complete_route(true);
+    sim.respond(true);
+
+    let phases: Vec<_> = sim.reports.iter().map(|(phase, _)| *phase).collect();
+    assert_eq!(phases, [Phase::Healthy, Phase::Listening, Phase::Serving]);
+}
+
+#[test]
+fn does_not_serve_without_route() {
+    let mut sim = healthy_without_route();
+    sim.update_desired(|desired| desired.spec = make_spec(&[1], false, true));
+    sim.miss_route();
+    sim.respond(true);
+    assert_eq!(sim.last_report(), (Phase::SvidReady, PhaseReason::RouteMissing));
+    assert_eq!(sim.stage, EndpointStage::Waiting);
+
+    sim.wait(timing().max_retry_delay);
+    sim.complete_route(true);
+    sim.respond(true);
+    assert_eq!(sim.stage, EndpointStage::Serving);
 }
 
 #[test]

@@ -173,6 +173,8 @@ impl Simulator {
                 assert!(stage >= EndpointStage::Draining || !terminating, "a terminating endpoint must not serve");
                 let had_egress = self.stage > EndpointStage::Waiting;
                 assert!(stage != EndpointStage::Draining || had_egress, "draining must not enable egress");
+                let has_traffic = !matches!(stage, EndpointStage::Waiting | EndpointStage::Closed);
+                assert!(!has_traffic || self.has_route, "traffic needs a route");
                 let may_decide = self.is_known && self.decides;
                 let may_serve = self.now().has_svid && may_decide && self.was_healthy && !self.desired.suspended;
                 assert!(stage != EndpointStage::Serving || may_serve && self.ports.values().all(|listens| *listens));
@@ -294,6 +296,15 @@ impl Simulator {
             self.releases_route = false;
             self.has_route = false;
             self.send(Event::Released);
+        }
+    }
+
+    /// Completes a pending route request with the result that the node agent has not added the route.
+    pub(super) fn miss_route(&mut self) {
+        if self.adds_route {
+            self.adds_route = false;
+            self.has_route = false;
+            self.send(Event::Routed(Err(RouteError::Missing(self.desired.spec.ip))));
         }
     }
 
