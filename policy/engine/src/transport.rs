@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use nova_model::host::HostKind;
+use nova_model::host::{Host, HostKind};
 
 use crate::data::{
     ANY_HOST, AUDIT_RULE, AppCredentials, DISABLED, EgressTarget, NodeData, RuleEntry, Specificity, UpstreamTls,
@@ -47,6 +47,11 @@ impl<'d> TunnelRules<'d> {
         // The rules for one host stay in rank order, so that a tunnel and a request prefer the same one.
         rules.sort_by_key(|rule| Reverse(rule.target.specificity()));
         Self(rules)
+    }
+
+    /// Returns whether no rule can allow the tunnel.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     /// Returns whether the tunnel's requests are authorized one by one, even if some rule allows opaque bytes.
@@ -108,6 +113,15 @@ impl PortClaim {
 
         Self::of_http(data, input, decision)
     }
+}
+
+/// Returns whether `host` is a workload for which `source` has rules on the HTTP port 443, and none on port 80. A fixed
+/// dependency on port 80 then leads to port 443, like a URL without a port.
+pub fn workload_defaults_to_443(data: &NodeData, source: &str, host: &Host) -> bool {
+    let rules_for = |port| TunnelRules::new(data, &Input::egress_connect(source, host, port));
+    let is_http = |target: &EgressTarget| matches!(target, EgressTarget::Workload { .. }) && !target.is_opaque_port();
+
+    rules_for(80).is_empty() && rules_for(443).0.iter().any(|rule| is_http(rule.target))
 }
 
 /// Returns the destination and the settings that `decision` gives the egress call `input`.

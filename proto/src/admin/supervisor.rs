@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{ProblemCode, Readiness};
+use crate::guest::Dependency;
 use crate::phase::{Phase, PhaseReason};
 
 /// An admin request.
@@ -21,6 +22,11 @@ pub enum Request {
     Endpoints,
     /// Lists the ready addresses that the endpoint source has sent, by workload.
     Replicas,
+    /// Derives a workload's fixed dependencies from the active policy. The workload needs no endpoint.
+    Dependencies {
+        /// The workload, as `tenant/name`.
+        workload: String,
+    },
     /// Lists open connections.
     Connections,
     /// Reports the active bundle and recent load errors.
@@ -135,6 +141,46 @@ pub struct ReplicasView {
     /// The workload, as `tenant/name`.
     pub workload: String,
     pub addresses: Vec<std::net::IpAddr>,
+}
+
+/// The response to [`Request::Dependencies`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DependenciesView {
+    /// The list for both the endpoint and its guest, ordered by address and port.
+    pub dependencies: Vec<Dependency>,
+    pub skipped: Vec<SkippedDestination>,
+}
+
+/// A destination of an egress rule that cannot be a fixed dependency.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct SkippedDestination {
+    /// The rule's ID.
+    pub rule: String,
+    /// A host, a wildcard or an address range.
+    pub host: String,
+    /// `None` for pings.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
+    pub reason: SkipReason,
+}
+
+/// The reason why a destination cannot be a fixed dependency.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum SkipReason {
+    Wildcard,
+    /// An address or a range, which a hosts file cannot redirect.
+    Address,
+    Udp,
+    Icmp,
+    /// A ceiling forbids the destination, or its rule is disabled.
+    Denied,
+    /// The list is full, or the name is too long.
+    Limit,
+    /// A reason of a later release.
+    #[serde(other)]
+    Other,
 }
 
 /// The response to [`Request::ExplainSocket`]. Unknown fields are empty.

@@ -103,6 +103,9 @@ pub struct Dependency {
 }
 
 impl Dependency {
+    /// Maximum length of `host` in bytes, so that the target fits in a hello.
+    pub const MAX_HOST_LEN: usize = 240;
+
     /// Returns the `host:port` target sent in the hello.
     pub fn target(&self) -> String {
         format!("{}:{}", self.host, self.port)

@@ -147,7 +147,9 @@ impl RelayConfig {
 
 fn check_dependency(dependency: &Dependency, errors: &mut Diagnostics) {
     let Dependency { host, port, guest_ip, socket: _ } = dependency;
-    errors.require(is_host_name(host) && host.len() <= 240, || format!("dependency host {host:?} is not a host name"));
+    errors.require(is_host_name(host) && host.len() <= Dependency::MAX_HOST_LEN, || {
+        format!("dependency host {host:?} is not a host name")
+    });
     errors.require(*port != 0, || format!("dependency {host:?} has port 0"));
     errors
         .require(guest_ip.is_loopback(), || format!("dependency {host:?}: guest_ip {guest_ip} is not in 127.0.0.0/8"));

@@ -11,7 +11,7 @@ use nova_proto::admin::supervisor::{
 use nova_proto::phase::Phase;
 use serde_json::Value;
 
-use super::{AdminState, replay, socket};
+use super::{AdminState, dependencies, replay, socket};
 use crate::conn::ConnectionInfo;
 use crate::endpoint::Endpoint;
 use crate::endpoint::rejections::EndpointRejection;
@@ -22,6 +22,10 @@ pub(super) fn handle(state: &AdminState, request: Request) -> Result<Value, Admi
         Request::Instance => to_json(&state.instance),
         Request::Endpoints => to_json(&endpoints(state)),
         Request::Replicas => to_json(&replicas(state)),
+        Request::Dependencies { workload } => {
+            let policy = replay::active_policy(state)?;
+            to_json(&dependencies::derive(policy.data(), &workload)?)
+        }
         Request::Connections => to_json(&connections(state)),
         Request::Policy => to_json(&state.feed.status(SystemTime::now())),
         Request::Ready => to_json(&ready(state)),

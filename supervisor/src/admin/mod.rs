@@ -2,6 +2,7 @@
 //!
 //! [`nova_proto::admin::supervisor`] defines the requests and responses. `nova_daemon` provides the socket.
 
+mod dependencies;
 mod handlers;
 mod replay;
 mod socket;

@@ -168,7 +168,7 @@ fn parse_input(input: Value) -> Result<Input, AdminError> {
     })
 }
 
-fn active_policy(state: &AdminState) -> Result<Arc<Policy>, AdminError> {
+pub(super) fn active_policy(state: &AdminState) -> Result<Arc<Policy>, AdminError> {
     state.policy.load().ok_or_else(|| {
         let remedy = "publish a bundle signed for this node; `policy` shows why the last one was rejected";
         AdminError::new(ErrorCode::NoPolicy, "no policy is active, so everything is denied", remedy)

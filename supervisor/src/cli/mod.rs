@@ -49,6 +49,18 @@ pub(crate) enum Command {
     Endpoints(AdminClient),
     /// Show the ready addresses of workloads on all nodes
     Replicas(AdminClient),
+    /// Derive a workload's fixed dependencies from its egress rules
+    ///
+    /// The workload needs no endpoint. Only the response of the first instance whose bundle covers it is printed,
+    /// without the instance name.
+    #[command(after_help = EXIT_CODES)]
+    Dependencies {
+        #[command(flatten)]
+        client: AdminClient,
+        /// The calling workload
+        #[arg(value_name = "TENANT/WORKLOAD")]
+        workload: String,
+    },
     /// Show the open connections
     Connections(AdminClient),
     /// Show the active policy and the last bundle error
@@ -88,6 +100,9 @@ impl Command {
             Self::Check { config, placements } => check::check(&config, placements.as_deref()),
             Self::Endpoints(client) => client.show(&Request::Endpoints, tables::endpoints),
             Self::Replicas(client) => client.show(&Request::Replicas, tables::replicas),
+            Self::Dependencies { client, workload } => {
+                client.first(&Request::Dependencies { workload }, tables::dependencies)
+            }
             Self::Connections(client) => client.show(&Request::Connections, tables::connections),
             Self::Policy(client) => client.show(&Request::Policy, tables::policy),
             Self::Ready(client) => client.ready(&Request::Ready, tables::ready),

@@ -5,8 +5,8 @@ use std::fmt::Write;
 use nova_daemon::admin::format_readiness;
 use nova_daemon::terminal::{cell, table};
 use nova_proto::admin::supervisor::{
-    BudgetView, ConnectionView, DecisionView, EndView, EndpointView, ExplanationView, IdentityView, MemoryView,
-    PolicyView, ReadyView, ReplayView, ReplicasView, RuleView, SocketView, TestView,
+    BudgetView, ConnectionView, DecisionView, DependenciesView, EndView, EndpointView, ExplanationView, IdentityView,
+    MemoryView, PolicyView, ReadyView, ReplayView, ReplicasView, RuleView, SkippedDestination, SocketView, TestView,
 };
 use nova_proto::phase::Phase;
 use serde::Deserialize;
@@ -46,6 +46,23 @@ pub(super) fn replicas(response: &Value) -> Rendered {
         rows.extend(addresses.iter().map(ToString::to_string).chain(none).map(|address| [workload.clone(), address]));
     }
     Ok(table(["workload", "address"], rows, "no replica addresses; workloads are resolved by DNS"))
+}
+
+pub(super) fn dependencies(response: &Value) -> Rendered {
+    let DependenciesView { dependencies, skipped } = DependenciesView::deserialize(response)?;
+    let rows = dependencies.into_iter().map(|it| [it.guest_ip.to_string(), it.host, it.port.to_string()]);
+    let mut text = table(["guest ip", "host", "port"], rows.collect(), "no dependencies");
+
+    if !skipped.is_empty() {
+        text.push('\n');
+        text += &table(["skipped", "port", "reason", "rule"], skipped.into_iter().map(skipped_row).collect(), "");
+    }
+
+    Ok(text)
+}
+
+fn skipped_row(SkippedDestination { rule, host, port, reason }: SkippedDestination) -> [String; 4] {
+    [host, port.map(|port| port.to_string()).unwrap_or_default(), reason.to_string(), rule]
 }
 
 pub(super) fn connections(response: &Value) -> Rendered {

@@ -61,6 +61,15 @@ impl AdminClient {
         self.print(results, render)
     }
 
+    /// Like [`Self::find`], but prints only the first response, in the format of a single instance.
+    pub fn first(&self, request: &impl Serialize, render: RenderFn) -> Result<ExitCode, CliError> {
+        let QueryResults { responses, errors } = self.query(request)?;
+        let Some(mut response) = responses.into_iter().next() else { return Err(combine_errors(&errors)) };
+
+        response.instance = None;
+        self.print(QueryResults { responses: vec![response], errors: Vec::new() }, render)
+    }
+
     /// Queries all instances for metrics and prints them merged, with the instance name in the `supervisor` label.
     ///
     /// An unresponsive instance is reported in `nova_instance_up` and the exit code stays 0, so that a scraper still

@@ -83,6 +83,20 @@ impl NodeData {
         named.chain(self.group_targets(source, host.as_str()))
     }
 
+    /// Returns all dial targets of `source`, including callees selected by labels, each with its rule ID.
+    pub fn all_targets(&self, source: &str) -> Vec<(&str, &EgressTarget)> {
+        let mut targets: Vec<_> = self.named_targets(source).collect();
+        let Some((_, peers)) = self.peers_of(source) else { return targets };
+
+        for (tenant, callees) in &peers.callees {
+            for name in callees.keys() {
+                targets.extend(self.group_targets(source, &format!("{name}.{tenant}.nova")));
+            }
+        }
+
+        targets
+    }
+
     /// Returns the names and `*.suffix` patterns for which the rules of `source` intercept TLS.
     pub fn intercepted_names(&self, source: &str) -> BTreeSet<String> {
         let mut names = BTreeSet::new();

@@ -4,6 +4,7 @@
 mod callees;
 mod cases;
 mod denials;
+mod dependencies;
 mod expect;
 mod fixture;
 mod http2;

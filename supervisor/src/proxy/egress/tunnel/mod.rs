@@ -17,7 +17,8 @@ use std::sync::Arc;
 use nova_audit::{DetailCode, Reason};
 use nova_engine::data::EgressTarget;
 use nova_engine::input::Input;
-use nova_engine::transport::TunnelRules;
+use nova_engine::transport::{TunnelRules, workload_defaults_to_443};
+use nova_model::Dependency;
 use nova_model::host::Host;
 use tracing::Instrument;
 
@@ -170,6 +171,21 @@ pub(super) async fn open_by_name(
 
     let destination = TunnelTarget { host, port: if is_upgraded { 443 } else { port }, may_upgrade: port == 80 };
     open_target(guest, destination, record).await
+}
+
+/// Like [`open_by_name`], but also upgrades port 80 of a workload.
+pub(super) async fn open_dependency(
+    guest: &GuestConnection,
+    Dependency { host, port, .. }: &Dependency,
+    record: &mut Record,
+) -> Result<OpenTunnel, Reason> {
+    let policy = guest.egress.decider.current_policy().filter(|_| *port == 80);
+    if policy.is_some_and(|policy| workload_defaults_to_443(policy.data(), &guest.subject, host)) {
+        record.set_upgraded(true);
+        return open(guest, host, 443, record).await;
+    }
+
+    open_by_name(guest, host.as_str(), *port, record).await
 }
 
 /// Runs an opaque tunnel to completion and returns `None`.
