@@ -166,6 +166,8 @@ pub struct HttpSource {
     pub ca: Option<PathBuf>,
     /// Chain and key files of the certificate that the supervisor presents to the server.
     pub client: Option<(PathBuf, PathBuf)>,
+    /// File with a bearer token for the server, which is read for each request.
+    pub token_file: Option<PathBuf>,
     /// How long the server may hold a long poll.
     pub poll_wait: Duration,
 }

@@ -192,7 +192,7 @@ fn parse_policy(document: &Document<'_>) -> Option<PolicyConfig> {
 
 fn parse_bundle_source(section: &mut Section<'_>) -> Option<BundleSource> {
     if !section.has("url") {
-        section.reject_without(&["ca", "client_chain", "client_key", "poll_wait"], "url");
+        section.reject_without(&["ca", "client_chain", "client_key", "token_file", "poll_wait"], "url");
         section.ignore(&["url"]);
         let remedy = "set the path of the signed bundle, such as \"bundle.tar.gz\", or add url";
         return section.file("bundle", remedy).map(BundleSource::File);
@@ -225,7 +225,10 @@ fn parse_bundle_source(section: &mut Section<'_>) -> Option<BundleSource> {
         }
     }
 
-    url.map(|url| BundleSource::Http(HttpSource { url, ca, client, poll_wait }))
+    // A plaintext URL is local, so the token never crosses a network unencrypted.
+    let token_file = section.optional_file("token_file");
+
+    url.map(|url| BundleSource::Http(HttpSource { url, ca, client, token_file, poll_wait }))
 }
 
 fn parse_identity(document: &Document<'_>, context: NodeContext) -> (Option<IdentityConfig>, TrustConfig) {

@@ -22,7 +22,7 @@ use crate::net::addressing::Addressing;
 use crate::net::apps::AppSockets;
 use crate::net::routes::{ensure_forwarding_disabled, ensure_isolated_namespace};
 use crate::net::run_dir::RunDir;
-use crate::policy::bundles::BundleStore;
+use crate::policy::bundles::{BundleStore, read_token};
 
 /// Returns every configuration error, each with its section and a remedy.
 pub fn diagnostics(config: &Config) -> Vec<String> {
@@ -73,6 +73,12 @@ pub fn check_network_namespace(config: &Config) -> Result<(), SectionError> {
         RouteConfig::Loopback { .. } | RouteConfig::None => Ok(()),
     };
     result.map_err(|error| SectionError { section: "[routes]", error: error.into() })
+}
+
+/// Returns the reason why the bundle server's token is unusable. The supervisor starts anyway, with its stored bundle.
+pub fn unusable_bundle_token(config: &Config) -> Option<String> {
+    let BundleSource::Http(source) = &config.policy.source else { return None };
+    read_token(source.token_file.as_ref()?).err().map(error_chain)
 }
 
 /// Lists the entries of the endpoints file that would not be served, each with the reason. These are only warnings,
@@ -175,8 +181,11 @@ fn check_path_conflicts(config: &Config) -> Vec<String> {
     if let EndpointSource::File { path } = &config.endpoints {
         inputs.push(("[endpoints] file", path));
     }
-    if let BundleSource::File(path) = &config.policy.source {
-        inputs.push(("[policy] bundle", path));
+    match &config.policy.source {
+        BundleSource::File(path) => inputs.push(("[policy] bundle", path)),
+        BundleSource::Http(source) => {
+            inputs.extend(source.token_file.as_deref().map(|path| ("[policy] token_file", path)))
+        }
     }
 
     for token in &config.tokens {

@@ -46,6 +46,7 @@ fn input_paths(config: &Config) -> Vec<&PathBuf> {
         BundleSource::File(path) => paths.push(path),
         BundleSource::Http(source) => {
             paths.extend(source.client.iter().flat_map(|(chain, key)| [chain, key]).chain(&source.ca));
+            paths.extend(&source.token_file);
         }
     }
 

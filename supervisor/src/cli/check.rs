@@ -47,6 +47,7 @@ pub(super) fn check(config: &Path, placements: Option<&Path>) -> Result<ExitCode
         diagnostics.extend(preflight::check_confinement(config));
         diagnostics.extend(preflight::check_network_namespace(config).err().map(|error| error.to_string()));
         diagnostics.extend(preflight_unprivileged(config)?);
+        diagnostics.extend(preflight::unusable_bundle_token(config));
         diagnostics.extend(preflight::unserved_endpoints(config));
         let unserved =
             placement_table.iter().flat_map(|(file, table)| preflight::unserved_placements(config, file, table));

@@ -79,7 +79,7 @@ impl BundleServer {
             path: "/bundles/node-1".to_owned(),
         };
 
-        let source = HttpSource { url, ca: None, client: None, poll_wait: Duration::from_secs(2) };
+        let source = HttpSource { url, ca: None, client: None, token_file: None, poll_wait: Duration::from_secs(2) };
         let listener = UnixListener::bind(&socket).unwrap();
         let requests = Arc::<Mutex<Vec<(Instant, String)>>>::default();
         let handler: Arc<Mutex<Handler>> = Arc::new(Mutex::new(Box::new(handler)));
@@ -236,4 +236,16 @@ fn keeps_bundle_when_server_is_unavailable() {
     held.lock().unwrap().clear();
     std::fs::remove_file(client.node.dir.path().join("server.sock")).unwrap();
     client.wait_rejected("server_unreachable");
+}
+
+#[test]
+fn keeps_long_polling_after_bare_304() {
+    let timing = FetchTiming { interval: Duration::from_hours(1), ..fast_timing() };
+    let (server, client) = BundleServer::with_timing(timing, |_, stream| drop(stream));
+    server.set_handler(serve(client.node.bundle(5, ONLY_A), "five"));
+    client.wait_active(5);
+
+    server.set_handler(|_, stream| respond(stream, "304 Not Modified", "", b""));
+    server.requests.lock().unwrap().clear();
+    client.wait_until("the feed polls again", || server.requests.lock().unwrap().len() >= 3);
 }

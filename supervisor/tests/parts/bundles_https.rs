@@ -95,7 +95,11 @@ fn start_client((transport, authority): (ServiceTransport, String), ca: Option<&
     });
 
     let url = ServiceUrl { transport, authority, path: "/bundles/node-1".to_owned() };
-    BundleClient::start(node, HttpSource { url, ca, client: None, poll_wait: Duration::from_secs(1) }, fast_timing())
+    BundleClient::start(
+        node,
+        HttpSource { url, ca, client: None, token_file: None, poll_wait: Duration::from_secs(1) },
+        fast_timing(),
+    )
 }
 
 fn wait_rejected(client: &BundleClient, reason: &str) {

@@ -103,6 +103,7 @@ pub struct PolicySection {
     pub ca: Option<PathBuf>,
     pub client_chain: Option<PathBuf>,
     pub client_key: Option<PathBuf>,
+    pub token_file: Option<PathBuf>,
     pub poll_wait: Option<DurationValue>,
     pub keys: Option<PathBuf>,
     pub key_id: Option<String>,

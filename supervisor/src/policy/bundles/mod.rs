@@ -13,6 +13,7 @@ mod verifier;
 pub const MAX_BUNDLE_BYTES: u64 = nova_bundle::MAX_COMPRESSED as u64;
 
 pub use feed::{BundleFeed, FeedOutcome, OnActivate};
+pub(crate) use http::read_token;
 pub use http::{BundleFetchError, FetchTiming};
 pub use rejection::BundleLoadError;
 pub use store::{BundleStore, StoreError};

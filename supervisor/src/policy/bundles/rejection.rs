@@ -58,6 +58,8 @@ impl BundleLoadError {
             Self::Read(_) => "bundle_unreadable",
             Self::Fetch(BundleFetchError::Ca(_)) => "server_ca",
             Self::Fetch(BundleFetchError::ClientCertificate(_)) => "client_certificate",
+            Self::Fetch(BundleFetchError::Token(_)) => "client_token",
+            Self::Fetch(BundleFetchError::Unauthorized { .. }) => "server_unauthorized",
             Self::Fetch(BundleFetchError::Unreachable { .. }) => "server_unreachable",
             Self::Fetch(BundleFetchError::TimedOut { .. }) => "server_timeout",
             Self::Fetch(BundleFetchError::Redirect { .. }) => "server_redirect",

@@ -1,5 +1,6 @@
 //! Policy updates: a new bundle applies to open connections, and an invalid bundle is ignored.
 
+mod bundle_token;
 mod decision_cache;
 mod mcp;
 mod no_policy;

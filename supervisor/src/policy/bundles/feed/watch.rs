@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use nova_daemon::file_watch::PollTimer;
+use nova_daemon::secrets;
 use nova_supervisor_config::{BundleSource, HttpSource};
 
 use super::{BundleFeed, FeedOutcome};
-use crate::policy::bundles::http::{BundleClient, Fetched, jitter};
+use crate::policy::bundles::http::{BundleClient, BundleFetchError, Fetched, jitter};
 use crate::policy::bundles::rejection::BundleLoadError;
 use crate::sync::lock;
 
@@ -21,10 +22,24 @@ impl BundleFeed {
             match &self.source {
                 BundleSource::File(_) => self.poll_loop(timer).await,
                 BundleSource::Http(source) => {
-                    let fetching = self.fetch_loop(source);
+                    let fetching = self.watch_server(source);
                     tokio::join!(Arc::clone(&self).poll_loop(timer), fetching);
                 }
             }
+        }
+    }
+
+    /// Runs [`Self::fetch_loop`]. hyper and rustls copy a token, so one is sent from a thread that wipes freed memory.
+    async fn watch_server(self: &Arc<Self>, source: &HttpSource) {
+        if source.token_file.is_none() {
+            return self.fetch_loop(source).await;
+        }
+
+        let feed = Arc::clone(self);
+        let source = source.clone();
+        if let Err(error) = secrets::run("bundles", move || async move { feed.fetch_loop(&source).await }).await {
+            let message = format!("the thread that sends the token failed: {error}; restart the supervisor");
+            self.reject(&BundleLoadError::Fetch(BundleFetchError::Token(message)), SystemTime::now());
         }
     }
 
@@ -33,25 +48,28 @@ impl BundleFeed {
         let server = BundleClient::new(source, &self.timing);
         let mut etag = None;
         let mut failures = 0_u32;
+        // Only a 200 response shows this, because a 304 need not have a content type (RFC 9110, section 15.4.5).
+        let mut long_poll = false;
         loop {
             let started = tokio::time::Instant::now();
-            let (succeeded, long_poll) = match server.fetch(etag.as_ref()).await {
-                Ok((Fetched::NotModified, long_poll)) => {
+            let succeeded = match server.fetch(etag.as_ref()).await {
+                Ok(Fetched::NotModified) => {
                     lock(&self.state).clear_error();
-                    (true, long_poll)
+                    true
                 }
-                Ok((Fetched::Bundle { bytes, etag: new_etag }, long_poll)) => {
+                Ok(Fetched::Bundle { bytes, etag: new_etag, supports_long_poll }) => {
+                    long_poll = supports_long_poll;
                     let feed = Arc::clone(self);
                     let outcome = tokio::task::spawn_blocking(move || feed.offer(&bytes, SystemTime::now())).await;
                     let succeeded = matches!(outcome, Ok(FeedOutcome::Activated(_) | FeedOutcome::Unchanged));
                     // Forget the ETag of a rejected bundle so that it is fetched again. The keys, clock or disk may
                     // have been fixed by then.
                     etag = if succeeded { new_etag } else { None };
-                    (succeeded, long_poll)
+                    succeeded
                 }
                 Err(error) => {
                     self.reject(&BundleLoadError::Fetch(error), SystemTime::now());
-                    (false, false)
+                    false
                 }
             };
 

@@ -1,10 +1,15 @@
 //! A single request to a bundle server.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use http::header::{ACCEPT, CONTENT_TYPE, ETAG, HeaderValue, IF_NONE_MATCH};
+use bytes::Bytes;
+use http::header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, ETAG, HeaderValue, IF_NONE_MATCH};
 use http::{HeaderMap, StatusCode};
+use nova_daemon::error_chain::format_error_chain;
+use nova_identity::read_secret;
 use nova_supervisor_config::HttpSource;
+use zeroize::Zeroizing;
 
 use super::{BundleFetchError, FetchTiming};
 use crate::net::http_client::{FetchError, FetchLimits, FetchResponse, RemoteService};
@@ -20,40 +25,42 @@ pub(crate) enum Fetched {
     /// The ETag still matches, so there is no new bundle.
     NotModified,
     /// An unverified bundle.
-    Bundle { bytes: Vec<u8>, etag: Option<HeaderValue> },
+    Bundle { bytes: Vec<u8>, etag: Option<HeaderValue>, supports_long_poll: bool },
 }
 
 pub(crate) struct BundleClient {
     service: RemoteService,
+    token_file: Option<PathBuf>,
     wait: Duration,
     timeout: Duration,
 }
 
 impl BundleClient {
     pub(crate) fn new(source: &HttpSource, timing: &FetchTiming) -> Self {
-        let HttpSource { url, ca, client, poll_wait } = source.clone();
+        let HttpSource { url, ca, client, token_file, poll_wait } = source.clone();
         Self {
             service: RemoteService { url, ca, client, guard: None, uid: None },
+            token_file,
             wait: poll_wait,
             timeout: timing.timeout,
         }
     }
 
-    /// Sends one request, and waits for at most the long poll time plus the timeout. The returned flag is whether the
-    /// server supports long polling.
-    pub(crate) async fn fetch(&self, etag: Option<&HeaderValue>) -> Result<(Fetched, bool), BundleFetchError> {
+    /// Sends one request, and waits for at most the long poll time plus the timeout.
+    pub(crate) async fn fetch(&self, etag: Option<&HeaderValue>) -> Result<Fetched, BundleFetchError> {
         let limits = FetchLimits {
             connect_timeout: self.timeout,
             response_timeout: self.wait + self.timeout,
             max_body_bytes: MAX_BUNDLE_BYTES,
         };
 
-        let response =
-            self.service.get(self.request_headers(etag), limits).await.map_err(|error| self.map_error(error))?;
-        let content_type = response.headers.get(CONTENT_TYPE);
-        let long_poll = content_type
-            .is_some_and(|content_type| content_type.as_bytes().starts_with(LONG_POLL_CONTENT_TYPE.as_bytes()));
-        self.parse_response(response, etag.is_some()).map(|fetched| (fetched, long_poll))
+        let mut headers = self.request_headers(etag);
+        if let Some(path) = &self.token_file {
+            headers.insert(AUTHORIZATION, read_token(path)?);
+        }
+
+        let response = self.service.get(headers, limits).await.map_err(|error| self.map_error(error))?;
+        self.parse_response(response, etag.is_some())
     }
 
     fn request_headers(&self, etag: Option<&HeaderValue>) -> HeaderMap {
@@ -78,8 +85,11 @@ impl BundleClient {
             StatusCode::NOT_MODIFIED => Err(BundleFetchError::Status { server: server(), status: status.as_u16() }),
             StatusCode::OK => {
                 let etag = headers.get(ETAG).filter(|etag| etag.len() <= MAX_ETAG_LEN).cloned();
-                Ok(Fetched::Bundle { bytes: std::mem::take(&mut *body), etag })
+                let content_type = headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
+                let supports_long_poll = content_type.starts_with(LONG_POLL_CONTENT_TYPE.as_bytes());
+                Ok(Fetched::Bundle { bytes: std::mem::take(&mut *body), etag, supports_long_poll })
             }
+            StatusCode::UNAUTHORIZED => Err(BundleFetchError::Unauthorized { server: server() }),
             other if other.is_redirection() => {
                 Err(BundleFetchError::Redirect { server: server(), status: other.as_u16() })
             }
@@ -97,4 +107,21 @@ impl BundleClient {
             FetchError::TooLarge(_) => BundleFetchError::TooLarge { server },
         }
     }
+}
+
+/// Reads a bearer token (RFC 6750), and returns an `Authorization` value that is zeroized on drop.
+pub(crate) fn read_token(path: &Path) -> Result<HeaderValue, BundleFetchError> {
+    let text = read_secret(path).map_err(|error| BundleFetchError::Token(format_error_chain(&error)))?;
+    let invalid =
+        || BundleFetchError::Token(format!("{} has no valid token; write only the token to it", path.display()));
+
+    let token = text.trim_ascii();
+    if token.is_empty() || !token.iter().all(u8::is_ascii_graphic) {
+        return Err(invalid());
+    }
+
+    let bytes = Zeroizing::new([b"Bearer ".as_slice(), token].concat());
+    let mut value = HeaderValue::from_maybe_shared(Bytes::from_owner(bytes)).map_err(|_| invalid())?;
+    value.set_sensitive(true);
+    Ok(value)
 }

@@ -17,6 +17,7 @@ use thiserror::Error;
 
 use super::MAX_BUNDLE_BYTES;
 
+pub(crate) use fetch::read_token;
 pub(super) use fetch::{BundleClient, Fetched};
 
 /// Polling intervals, backoff and timeouts for a bundle server.
@@ -69,6 +70,10 @@ pub enum BundleFetchError {
     Ca(String),
     #[error("policy.client_chain and policy.client_key: {0}")]
     ClientCertificate(String),
+    #[error("policy.token_file: {0}")]
+    Token(String),
+    #[error("{server} requires a valid token (401); set policy.token_file, or renew the token in that file")]
+    Unauthorized { server: String },
     /// The connection failed, or the response was not HTTP.
     #[error("failed to fetch a bundle from {server}: {problem}; check policy.url and the server")]
     Unreachable { server: String, problem: String },
@@ -76,7 +81,7 @@ pub enum BundleFetchError {
     TimedOut { server: String },
     #[error("{server} redirects ({status}); redirects are not followed: set policy.url to the final address")]
     Redirect { server: String, status: u16 },
-    #[error("{server} returned status {status}; check policy.url, and policy.client_chain if it requires one")]
+    #[error("{server} returned status {status}; check policy.url, and policy.client_chain or policy.token_file")]
     Status { server: String, status: u16 },
     #[error("{server} sent more than {MAX_BUNDLE_BYTES} bytes, the maximum size of a bundle")]
     TooLarge { server: String },
