@@ -260,7 +260,7 @@ impl NetworkRecord {
     pub fn outcome(&self) -> Outcome {
         let Some(verdict) = self.verdict.known() else { return Outcome::Allowed };
         match (verdict, self.reason.known()) {
-            (Verdict::Deny, Some(Reason::IdleTimeout | Reason::BadHello)) => Outcome::Unused,
+            (Verdict::Unused, _) | (Verdict::Deny, Some(Reason::IdleTimeout | Reason::BadHello)) => Outcome::Unused,
             // The guest's own services connect while it starts and stops.
             (Verdict::Deny, Some(Reason::EndpointNotReady)) if self.is_guest_link() => Outcome::Unused,
             (Verdict::Error, Some(Reason::UpstreamClosed | Reason::UpstreamTimeout)) if self.has_response() => {

@@ -45,7 +45,7 @@ fn generate() -> Schema {
 
     let network = &mut schema["$defs"]["network"];
     complete_record(network);
-    limit_verdicts(network, &[Verdict::Allow, Verdict::Deny, Verdict::WouldDeny, Verdict::Error]);
+    limit_verdicts(network, &[Verdict::Allow, Verdict::Deny, Verdict::WouldDeny, Verdict::Error, Verdict::Unused]);
     network["if"] = json!({"properties": {"kind": {"const": "summary"}}});
     network["then"] = json!({"required": ["count"]});
     network["else"] = json!({"required": ["decision_id"]});

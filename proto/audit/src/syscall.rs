@@ -161,6 +161,7 @@ impl SyscallEvent {
         match self.verdict.known() {
             Some(Verdict::Deny) if self.reason == SyscallReason::BadHello => Outcome::Unused,
             Some(Verdict::Deny) => Outcome::Denied,
+            Some(Verdict::Unused) => Outcome::Unused,
             Some(Verdict::Error) => Outcome::Failed,
             Some(Verdict::Allow | Verdict::WouldDeny | Verdict::Recorded) | None => Outcome::Allowed,
         }

@@ -16,6 +16,8 @@ pub enum Verdict {
     Error,
     /// The syscall was allowed only because the node or the pod is in record mode.
     Recorded,
+    /// The client closed its connection without sending a byte, and nothing reached the app.
+    Unused,
 }
 
 /// The result of a call for the app. [`Verdict::Deny`] and [`Verdict::Error`] also cover connections that need no

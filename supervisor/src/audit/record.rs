@@ -85,6 +85,12 @@ impl Record {
         self.entry.event.reason = reason;
     }
 
+    /// Records that the client closed its connection, as `close` describes, before it sent a byte.
+    pub(crate) fn mark_unused(&mut self, close: Reason) {
+        self.deny_without_decision(close);
+        self.entry.event.verdict = Verdict::Unused;
+    }
+
     /// Writes an `open` record once the upstream is connected, before anything is sent. This record then becomes the
     /// `close` record.
     pub(crate) fn write_open(&mut self) {

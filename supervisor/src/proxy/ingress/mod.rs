@@ -20,12 +20,14 @@ mod source;
 mod tcp;
 mod tls;
 mod token;
+mod unused;
 mod xfcc;
 
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use nova_audit::{DetailCode, Direction, Reason};
 use nova_engine::input::{Input, Peer};
 use nova_model::{Mode, Protocol};
@@ -182,7 +184,7 @@ impl Ingress {
         self.authorize_and_proxy(conn, open_port, client, peer_addr).await;
     }
 
-    /// Returns the mode in which to serve a client, or writes a denial to its record.
+    /// Returns the mode in which to serve a client, or writes to its record why it is not served.
     async fn select_mode(
         &self,
         Accepted { endpoint, spec, record, .. }: &mut Accepted,
@@ -199,7 +201,11 @@ impl Ingress {
         let mut eviction = endpoint.register_evictable(Some(peer_addr.ip()));
         tokio::select! {
             biased;
-            mode = Box::pin(detector.detect(tcp)) => return Some(mode),
+            mode = Box::pin(detector.detect(tcp)) => match unused::wait_for_data(tcp).now_or_never() {
+                // On an opaque port, a client that has finished sending may still wait for the server.
+                Some(Err(close)) if port.spec.protocol != Protocol::Tcp => record.mark_unused(close),
+                _ => return Some(mode),
+            },
             () = until_closed(endpoint) => record.deny(Reason::Draining),
             () = port.wait_for(PortStage::Closed) => record.deny(Reason::Draining),
             () = eviction.evicted() => {
@@ -222,13 +228,17 @@ impl Ingress {
         let authenticated = conn.caller.identity.as_deref().map(policy_peer);
         let Some(peer) = authenticated.or_else(|| source.peer(self.dialer.endpoints())) else {
             conn.record.deny(Reason::NoClientCert);
+            Box::pin(unused::review_denial(&mut conn, &client.stream)).await;
             return client.refuse(Reason::NoClientCert).await;
         };
 
         let input = Input::ingress_connect(conn.spec.workload.key().to_string(), port.name.as_str(), &peer, source.ip);
         let permit = match self.decider.decide(input, &mut conn.record) {
             Ok(permit) => permit,
-            Err(reason) => return client.refuse(reason).await,
+            Err(reason) => {
+                Box::pin(unused::review_denial(&mut conn, &client.stream)).await;
+                return client.refuse(reason).await;
+            }
         };
 
         let _registration = self.registry.register(ConnectionInfo {

@@ -16,6 +16,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::Ingress;
+use super::unused::wait_for_data;
 use crate::audit::Record;
 use crate::endpoint::Endpoint;
 use crate::endpoint::port::OpenPort;
@@ -27,7 +28,7 @@ const IO_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_HEAD_LEN: usize = 2048;
 const MAX_HEADERS: usize = 16;
 
-/// Serves one request. Only refused connections are audited.
+/// Serves one request. Only refused and unused connections are audited.
 pub(super) async fn serve(
     ingress: &Ingress,
     endpoint: &Arc<Endpoint>,
@@ -42,7 +43,10 @@ pub(super) async fn serve(
     let mut record = Record::open(&ingress.audit, RecordKind::Connection, Direction::Ingress, &endpoint.spec());
     record.set_src(peer_addr);
     record.set_dest(port.spec.name.as_str(), port.spec.port);
-    record.deny(reason);
+    match reason {
+        Reason::Done | Reason::Reset => record.mark_unused(reason),
+        _ => record.deny(reason),
+    }
 
     Stream::Tcp(tcp).abort().await;
 }
@@ -57,9 +61,12 @@ async fn respond(
         return Err(Reason::AddressForbidden);
     }
 
-    let request = timeout(IO_TIMEOUT, read_request(tcp));
+    let request = timeout(IO_TIMEOUT, async {
+        wait_for_data(tcp).await?;
+        read_request(tcp).await.ok_or(Reason::Malformed)
+    });
     let (request, _permit) = endpoint.probe_queue.wait(request).await.ok_or(Reason::LimitConnections)?;
-    let requested = request.ok().flatten().ok_or(Reason::Malformed)?;
+    let requested = request.unwrap_or(Err(Reason::Malformed))?;
 
     let spec = endpoint.spec();
     let probe = spec.probes.iter().find(|declared| **declared == requested).ok_or(Reason::BadDestination)?;

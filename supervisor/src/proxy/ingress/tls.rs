@@ -25,6 +25,7 @@ use tokio::time::timeout;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
 use super::client::PendingClient;
+use super::unused::wait_for_data;
 use crate::audit::Record;
 use crate::cause::log_cause;
 use crate::endpoint::{Endpoint, HandshakeKind};
@@ -49,6 +50,8 @@ enum TlsAcceptError {
     Failed(HandshakeError),
     /// A limit was reached. Holds the audit detail that identifies it.
     Limit(DetailCode),
+    /// The client left without starting a handshake. Holds the close reason.
+    Unused(Reason),
 }
 
 impl From<io::Error> for TlsAcceptError {
@@ -108,6 +111,10 @@ impl TlsTerminator {
         let handshake = Box::pin(self.handshake(endpoint, config, mutual, tcp, peer_addr.ip()));
         let (reason, label, detail) = match handshake.await {
             Ok(accepted) => return Some(accepted),
+            Err(TlsAcceptError::Unused(close)) => {
+                record.mark_unused(close);
+                return None;
+            }
             Err(TlsAcceptError::Failed(failure)) => (failure.reason(), failure.as_str(), failure.detail()),
             Err(TlsAcceptError::Limit(detail)) => (Reason::LimitConnections, Reason::LimitConnections.as_str(), detail),
         };
@@ -229,10 +236,10 @@ async fn read_client_hello(
 ) -> Result<StartHandshake<TcpStream>, TlsAcceptError> {
     let read = async {
         // Avoid allocating buffers for a client that sends nothing.
-        tcp.readable().await?;
-        LazyConfigAcceptor::new(Acceptor::default(), tcp).await
+        wait_for_data(&tcp).await.map_err(TlsAcceptError::Unused)?;
+        LazyConfigAcceptor::new(Acceptor::default(), tcp).await.map_err(TlsAcceptError::from)
     };
-    Ok(run_evictable(endpoint, source, HANDSHAKE_TIMEOUT, read).await??)
+    run_evictable(endpoint, source, HANDSHAKE_TIMEOUT, read).await?
 }
 
 /// Closes the connection of a failed handshake so that the client gets to read the alert.

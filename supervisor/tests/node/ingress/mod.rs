@@ -4,6 +4,7 @@ mod compatibility;
 mod proxy_v2;
 mod tls;
 mod tokens;
+mod unused;
 mod upgrades;
 
 use std::io::{Read, Write};

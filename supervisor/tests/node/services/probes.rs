@@ -142,3 +142,9 @@ fn idle_clients_cannot_block_probes() {
 
     assert_eq!(pod.request(NODE, "/tcp/81").as_deref(), Some(PASSED));
 }
+
+#[test]
+fn empty_connection_is_unused() {
+    // The fixture waits for the port with an empty connection.
+    ProbedPod::start(&["/tcp/81"]).fixture.node.expect_record(&[("verdict", "unused")]);
+}
