@@ -57,6 +57,12 @@ fn reports_undeclared_targets_as_absent() {
 }
 
 #[test]
+fn fails_without_caller_address() {
+    let output = Guest::new(true, |config| config.workload_ip = Some(Ipv4Addr::LOCALHOST)).run_to_failure();
+    assert!(String::from_utf8_lossy(&output.stderr).contains("ip route add local 192.0.0.8"), "{output:?}");
+}
+
+#[test]
 fn reports_refused_connection() {
     let closed_port = free_port();
     let mut guest = Guest::new(true, |config| config.settings.ingress.push(IngressTarget::Tcp(closed_port)));

@@ -216,10 +216,7 @@ async fn connect_app(targets: &IngressTargets, port: u16, client: Option<Ipv4Add
 
 async fn connect_tcp(from: Ipv4Addr, to: Ipv4Addr, port: u16) -> io::Result<TcpStream> {
     let tcp = loop {
-        let socket = TcpSocket::new_v4()?;
-        // Leaves the choice of the port to connect(2), which can reuse ports in TIME_WAIT.
-        setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
-        socket.bind((from, 0).into())?;
+        let socket = bind_source(from)?;
         if let Ok(connected) = timeout(CONNECT_ATTEMPT_TIMEOUT, socket.connect((to, port).into())).await {
             break connected?;
         }
@@ -232,6 +229,15 @@ async fn connect_tcp(from: Ipv4Addr, to: Ipv4Addr, port: u16) -> io::Result<TcpS
 
     tcp.set_nodelay(true)?;
     Ok(tcp)
+}
+
+/// Creates a socket whose connection will come from `address`.
+pub(super) fn bind_source(address: Ipv4Addr) -> io::Result<TcpSocket> {
+    let socket = TcpSocket::new_v4()?;
+    // Leaves the choice of the port to connect(2), which can reuse ports in TIME_WAIT.
+    setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
+    socket.bind((address, 0).into())?;
+    Ok(socket)
 }
 
 #[cfg(test)]

@@ -33,7 +33,7 @@ use tokio::task::JoinSet;
 use self::broker::BrokerClient;
 use self::budget::ConnectionBudget;
 use self::capture::Capture;
-use self::config::RelayConfig;
+use self::config::{CALLER_IP, RelayConfig};
 use self::handover::RelayFds;
 use self::inbound::IngressTargets;
 use self::link::LinkListener;
@@ -55,6 +55,11 @@ pub enum RelayError {
     Link { port: u32, source: io::Error },
     #[error("cannot listen on {address} for {purpose}: {source}")]
     Bind { address: SocketAddrV4, purpose: String, source: io::Error },
+    #[error(
+        "workload_ip is set, but {address} is not local: {source}; start the relay with nova-init, or run `ip route add \
+         local {address} dev lo`"
+    )]
+    NotLocal { address: Ipv4Addr, source: io::Error },
     #[error("failed to use {name} received from nova-init: {source}")]
     Handover { name: String, source: io::Error },
 }
@@ -78,6 +83,8 @@ impl Relay {
     /// Binds all ports, adopts the descriptors from `nova-init` and starts serving. Must be called within a Tokio
     /// runtime.
     pub fn start(config: RelayConfig, handover: RelayFds) -> Result<Self, RelayError> {
+        check_addresses(&config)?;
+
         let budget = ConnectionBudget::new(raise_nofile_limit(config.settings.max_connections));
         let framed = config.settings.framed;
         let slots = Arc::new(SupervisorSlots::new(
@@ -137,6 +144,18 @@ impl Relay {
             router.drain(&self.budget).await;
         }
     }
+}
+
+/// Checks the addresses of connections to the app, which would otherwise seem to refuse them all.
+///
+/// The relay has no privilege to add them, and must not connect from loopback instead, because apps trust that address.
+fn check_addresses(config: &RelayConfig) -> Result<(), RelayError> {
+    let Some(workload_ip) = config.workload_ip else { return Ok(()) };
+    for address in [CALLER_IP, workload_ip] {
+        inbound::bind_source(address).map_err(|source| RelayError::NotLocal { address, source })?;
+    }
+
+    Ok(())
 }
 
 /// Adopts the TUN device, and starts relaying pings in `tasks`.
