@@ -337,3 +337,30 @@ tests:
             exp_annotations:
               summary: Callers cannot reach a at 10.0.0.1:443.
               runbook_url: docs/operations/runbook.md#novareplicaejected
+
+  - interval: 1m
+    input_series:
+      - {series: 'nova_warning{node="n1",instance="a",code="agent_disconnected"}', values: 1x30}
+      - {series: 'nova_warning{node="n1",instance="b",code="agent_disconnected"}', values: 0x30}
+      - {series: 'nova_warning{node="restarted",code="agent_disconnected"}', values: 1x2 0x27}
+      - {series: 'nova_warning{job="nova-supervisor",node="n2",code="vault_unavailable"}', values: 1x30}
+      - {series: 'nova_warning{job="nova-supervisor",node="n2",code="reload_failed"}', values: 0x30}
+      - {series: 'nova_warning{job="nova-supervisor",node="n2",code="audit_mode"}', values: 1x30}
+      - {series: 'nova_warning{job="nova-supervisor",node="n2",code="policy_rejected"}', values: 1x30}
+    alert_rule_test:
+      - {alertname: NovaAgentDisconnected, eval_time: 4m}
+      - alertname: NovaAgentDisconnected
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, node: n1}
+            exp_annotations:
+              summary: A supervisor on n1 has lost its node agent, so its endpoints are not updated.
+              runbook_url: docs/operations/runbook.md#novaagentdisconnected
+      - {alertname: NovaWarning, eval_time: 14m}
+      - alertname: NovaWarning
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: nova-supervisor, node: n2, code: vault_unavailable}
+            exp_annotations:
+              summary: nova-supervisor on n2 has the warning vault_unavailable.
+              runbook_url: docs/operations/runbook.md#novawarning

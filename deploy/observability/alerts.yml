@@ -50,6 +50,28 @@ groups:
           summary: "{{ $labels.job }} on {{ $labels.node }} fails the {{ $labels.check }} check."
           runbook_url: docs/operations/runbook.md#novanotready
 
+      - alert: NovaAgentDisconnected
+        expr: max by (node) (nova_warning{code="agent_disconnected"}) == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "A supervisor on {{ $labels.node }} has lost its node agent, so its endpoints are not updated."
+          runbook_url: docs/operations/runbook.md#novaagentdisconnected
+
+      # The first line excludes deliberate settings. The other excluded codes have their own alerts.
+      - alert: NovaWarning
+        expr: |
+          max by (node, job, code) (nova_warning{
+            code!~"audit_mode|record_mode|lab_settings",
+            code!~"agent_disconnected|endpoint_status|svid_expiring",
+            code!~"policy_(expired|rejected|store|unreachable|wrong_key)"
+          }) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} on {{ $labels.node }} has the warning {{ $labels.code }}."
+          runbook_url: docs/operations/runbook.md#novawarning
+
       - alert: NovaAuditLogUnwritable
         expr: min by (node, job) (nova_ready{check="audit"}) == 0
         for: 1m

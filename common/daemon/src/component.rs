@@ -49,7 +49,7 @@ pub trait Component: Send + Sync + 'static {
 
     /// Returns the code of the warning about a failed reload.
     fn reload_error_code(&self) -> ProblemCode {
-        ProblemCode::Other
+        ProblemCode::ReloadFailed
     }
 }
 
@@ -108,7 +108,7 @@ impl ComponentRegistry {
         warnings
     }
 
-    /// Collects the metrics of all components, and the readiness of the required ones.
+    /// Collects the metrics and warnings of all components, and the readiness of the required ones.
     pub fn collect_metrics(&self) -> MetricsSnapshot {
         let mut snapshot = MetricsSnapshot::default();
         for entry in &self.0 {
@@ -120,6 +120,13 @@ impl ComponentRegistry {
             let check = name.trim_matches(['[', ']']);
             let help = "Whether the readiness check passes.";
             snapshot.gauge("nova_ready", help, &[("check", &check)], ok.into());
+        }
+
+        let warnings = self.warnings(SystemTime::now());
+        for code in ProblemCode::ALL {
+            let is_active = warnings.iter().any(|warning| warning.code == *code);
+            let help = "Whether the daemon has a warning with this code.";
+            snapshot.gauge("nova_warning", help, &[("code", code)], is_active.into());
         }
 
         snapshot
@@ -207,7 +214,8 @@ mod tests {
         };
 
         let limit = Duration::from_secs(60);
-        let reload_error = [Problem::other("word: keeping the previous word: \"bad\" is invalid")];
+        let reload_error =
+            [Problem::new(ProblemCode::ReloadFailed, "word: keeping the previous word: \"bad\" is invalid")];
         tokio::time::timeout(limit, wait_for_warnings(&reload_error)).await.unwrap();
         std::fs::write(&path, "good").unwrap();
         tokio::time::timeout(limit, wait_for_warnings(&[])).await.unwrap();

@@ -20,7 +20,7 @@ use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use ipnet::IpNet;
-use nova_proto::admin::Problem;
+use nova_proto::admin::{Problem, ProblemCode};
 use prometheus_client::encoding::prometheus_text;
 use socket2::SockRef;
 use tokio::net::{TcpListener, TcpStream};
@@ -178,11 +178,16 @@ impl Component for MetricsServer {
     fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
         let ip = self.address.ip();
         if (self.is_workload)(ip) {
-            return vec![Problem::other(format!(
-                "metrics are not served because {ip} belongs to a workload; change [metrics] listen"
-            ))];
+            return vec![Problem::new(
+                ProblemCode::MetricsUnavailable,
+                format!("metrics are not served because {ip} belongs to a workload; change [metrics] listen"),
+            )];
         }
-        self.bind_error.load().iter().map(|error| Problem::other(self.bind_warning(error))).collect()
+        self.bind_error
+            .load()
+            .iter()
+            .map(|error| Problem::new(ProblemCode::MetricsUnavailable, self.bind_warning(error)))
+            .collect()
     }
 }
 

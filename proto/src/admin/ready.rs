@@ -61,7 +61,7 @@ impl Problem {
         Self { code, message: message.into() }
     }
 
-    /// Creates a problem that no program needs to recognize.
+    /// Creates a problem that no program needs to recognize. A warning should have a code instead, for alerts.
     pub fn other(message: impl Into<String>) -> Self {
         Self::new(ProblemCode::Other, message)
     }
@@ -73,8 +73,9 @@ impl fmt::Display for Problem {
     }
 }
 
-/// The category of a [`Problem`].
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::VariantArray)]
+/// The category of a [`Problem`], and the label of the metric `nova_warning`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::Display, strum::VariantArray)]
+#[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
 pub enum ProblemCode {
     /// The audit log's disk is full.
@@ -121,8 +122,53 @@ pub enum ProblemCode {
     EndpointStatus,
     /// A setting is unsafe outside a lab.
     LabSettings,
+    /// The audit log cannot be rotated or pruned.
+    AuditMaintenance,
+    /// A workload's calls are delayed, because it exceeds its share of the audit log.
+    AuditThrottled,
+    /// A tenant is in audit mode.
+    AuditMode,
+    /// An SVID is valid for longer than `max_ttl`.
+    SvidTooLong,
+    /// A server certificate or an interception CA has expired, or soon will.
+    CertificateExpiring,
+    /// A token issuer's keys cannot be refreshed.
+    TokenKeysUnavailable,
+    /// Keys or credentials may be swapped to disk.
+    MemoryUnlocked,
+    /// No name server or host is configured.
+    ResolverMissing,
+    /// The system's CAs are unusable.
+    WebRootsMissing,
+    /// A guest has never connected to this instance.
+    GuestNotConnected,
+    /// The socket broker does not respond.
+    BrokerUnavailable,
+    /// The route helper has exited.
+    RouteHelperExited,
+    /// `net.ipv4.tcp_migrate_req` is 0.
+    TcpMigrationOff,
+    /// The metrics server cannot use its address.
+    MetricsUnavailable,
+    /// The daemon runs without Landlock.
+    LandlockMissing,
+    /// A watched path now leads outside the sandbox.
+    FileOutsideSandbox,
+    /// A changed file was rejected.
+    ReloadFailed,
+    /// A syscall profile is not used.
+    ProfileIgnored,
+    /// An app has no syscall profile.
+    ProfileMissing,
+    /// Syscalls are recorded instead of denied.
+    RecordMode,
     /// Any other problem. Also stands for the codes of later releases.
     #[default]
     #[serde(other)]
     Other,
+}
+
+impl ProblemCode {
+    /// Every code.
+    pub const ALL: &[Self] = <Self as strum::VariantArray>::VARIANTS;
 }

@@ -131,10 +131,10 @@ impl ConfigWarnings {
         if !has_servers && resolver.hosts.is_empty() && resolver.hosts_file.is_none() {
             let warning = "[resolver] has neither servers nor hosts: only local workloads and those in the replica \
                            table resolve, and other names fail with 502";
-            warnings.push(Problem::other(warning));
+            warnings.push(Problem::new(ProblemCode::ResolverMissing, warning));
         }
 
-        warnings.extend(web_roots_warning().map(Problem::other));
+        warnings.extend(web_roots_warning().map(|message| Problem::new(ProblemCode::WebRootsMissing, message)));
         Self(warnings)
     }
 }

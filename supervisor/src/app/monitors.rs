@@ -69,7 +69,9 @@ impl Component for SvidMonitor {
         let unlocked = (unlocked > 0).then(|| format!("{unlocked} private keys may be swapped to disk: {remedy}"));
 
         let overdue = overdue.map(|message| Problem::new(ProblemCode::SvidExpiring, message));
-        too_long.into_iter().chain(unlocked).map(Problem::other).chain(overdue).collect()
+        let too_long = too_long.map(|message| Problem::new(ProblemCode::SvidTooLong, message));
+        let unlocked = unlocked.map(|message| Problem::new(ProblemCode::MemoryUnlocked, message));
+        too_long.into_iter().chain(unlocked).chain(overdue).collect()
     }
 
     fn collect_metrics(&self, snapshot: &mut MetricsSnapshot) {
@@ -102,7 +104,12 @@ impl Component for PodCaExpiryMonitor {
         if self.pod_cas.has_operator_root() {
             return Vec::new();
         }
-        self.endpoints.load().iter().filter_map(|endpoint| expiry_warning(endpoint, now)).map(Problem::other).collect()
+        self.endpoints
+            .load()
+            .iter()
+            .filter_map(|endpoint| expiry_warning(endpoint, now))
+            .map(|message| Problem::new(ProblemCode::CertificateExpiring, message))
+            .collect()
     }
 }
 
@@ -137,7 +144,7 @@ impl Component for AppSocketMonitor {
     }
 
     fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
-        self.sockets.warnings().map(Problem::other).collect()
+        self.sockets.warnings().collect()
     }
 
     fn collect_metrics(&self, snapshot: &mut MetricsSnapshot) {
@@ -174,7 +181,7 @@ impl Component for AuditModeMonitor {
 
     fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
         let describe = |name| format!("tenant {name} is in audit mode: calls without a rule are logged, and allowed");
-        self.tenants().into_iter().map(describe).map(Problem::other).collect()
+        self.tenants().into_iter().map(describe).map(|message| Problem::new(ProblemCode::AuditMode, message)).collect()
     }
 
     fn collect_metrics(&self, snapshot: &mut MetricsSnapshot) {
@@ -196,6 +203,6 @@ impl Component for TcpMigrationCheck {
         let is_off = fs::read_to_string(TCP_MIGRATE_REQ_PATH).is_ok_and(|value| value.trim() == "0");
         let warning = "net.ipv4.tcp_migrate_req is 0: connections that are not yet accepted are reset when an \
              instance stops listening; set it to 1 in this network namespace";
-        if is_off { vec![Problem::other(warning)] } else { Vec::new() }
+        if is_off { vec![Problem::new(ProblemCode::TcpMigrationOff, warning)] } else { Vec::new() }
     }
 }

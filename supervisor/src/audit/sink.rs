@@ -12,7 +12,7 @@ use nova_audit::RecordKind;
 use nova_daemon::audit::{AuditLog, LogDescription, RecordBuffer};
 use nova_daemon::component::Component;
 use nova_daemon::metrics::MetricsSnapshot;
-use nova_proto::admin::Problem;
+use nova_proto::admin::{Problem, ProblemCode};
 use nova_proto::ids::PodUid;
 use nova_proto::ids::WorkloadKey;
 use nova_supervisor_config::{AuditConfig, NodeConfig};
@@ -222,7 +222,11 @@ impl Component for AuditSink {
 
     /// Warns when the log's disk is nearly full, and about endpoints that exceed their budget.
     fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
-        self.log.warning().into_iter().chain(self.budgets.warning().map(Problem::other)).collect()
+        self.log
+            .warning()
+            .into_iter()
+            .chain(self.budgets.warning().map(|message| Problem::new(ProblemCode::AuditThrottled, message)))
+            .collect()
     }
 }
 

@@ -164,7 +164,11 @@ impl Component for Credentials {
         let unlocked = source.cached().iter().filter(|credential| !credential.value.is_locked()).count();
         let remedy = "raise the locked memory limit (LimitMEMLOCK), and allow the mlock syscall";
         let warning = (unlocked > 0).then(|| format!("{unlocked} credentials may be swapped to disk: {remedy}"));
-        source.warnings(now).into_iter().chain(warning.map(Problem::other)).collect()
+        source
+            .warnings(now)
+            .into_iter()
+            .chain(warning.map(|message| Problem::new(ProblemCode::MemoryUnlocked, message)))
+            .collect()
     }
 
     fn reload_error_code(&self) -> ProblemCode {

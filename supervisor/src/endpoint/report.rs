@@ -89,9 +89,12 @@ fn endpoint_warning(endpoint: &Arc<Endpoint>) -> Option<Problem> {
         return None;
     }
 
-    Some(Problem::other(format!(
-        "{prefix}: the guest has never connected to this instance, so its app cannot make outbound calls \
+    Some(Problem::new(
+        ProblemCode::GuestNotConnected,
+        format!(
+            "{prefix}: the guest has never connected to this instance, so its app cannot make outbound calls \
          through it; the guest's host_ports must include [guests] host_port, and its VMM's muxer must \
          have opened that port"
-    )))
+        ),
+    ))
 }

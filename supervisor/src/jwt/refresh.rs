@@ -11,7 +11,7 @@ use http::{HeaderMap, StatusCode};
 use nova_daemon::component::{Component, ReloadError};
 use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::{FileVersions, versions};
-use nova_proto::admin::Problem;
+use nova_proto::admin::{Problem, ProblemCode};
 use tokio::sync::watch;
 
 use super::issuer::TokenIssuer;
@@ -106,7 +106,7 @@ impl Component for TokenIssuer {
     }
 
     fn warnings(&self, now: SystemTime) -> Vec<Problem> {
-        self.warning(now).into_iter().map(Problem::other).collect()
+        self.warning(now).into_iter().map(|message| Problem::new(ProblemCode::TokenKeysUnavailable, message)).collect()
     }
 
     fn watched_files(&self) -> FileVersions {

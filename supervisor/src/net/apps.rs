@@ -11,6 +11,7 @@ use std::time::Duration;
 use nova_daemon::broker::{BrokerClientError, request_socket};
 use nova_daemon::net::pod_socket;
 use nova_daemon::net::unix::UnixStream;
+use nova_proto::admin::{Problem, ProblemCode};
 use nova_proto::broker::{BrokerError, BrokerOperation, BrokerRequest};
 use nova_proto::ids::PodUid;
 use nova_proto::uds::{SocketFile, UdsRejectReason, socket_path};
@@ -62,21 +63,22 @@ impl AppSockets {
         outcomes.zip(self.dial_counts.iter().map(|count| count.load(Ordering::Relaxed)))
     }
 
-    pub fn warnings(&self) -> impl Iterator<Item = String> {
+    pub fn warnings(&self) -> impl Iterator<Item = Problem> {
         let mut warnings = Vec::new();
         if self.config.as_ref().is_some_and(|config| config.any_file_system) {
             let warning = "[sockets] any_file_system: sockets may be on file systems where other processes follow \
                            symlinks; the supervisor itself never does";
-            warnings.push(warning.to_owned());
+            warnings.push(Problem::new(ProblemCode::LabSettings, warning));
         }
 
         if let Some(broker) = self.broker()
             && self.broker_unreachable.load(Ordering::Relaxed)
         {
             let broker = broker.display();
-            warnings.push(format!(
+            let warning = format!(
                 "[sockets] broker: no response on {broker}, so apps on the node are unreachable; start the broker"
-            ));
+            );
+            warnings.push(Problem::new(ProblemCode::BrokerUnavailable, warning));
         }
 
         warnings.into_iter()
@@ -183,7 +185,7 @@ mod tests {
         assert_eq!(fixture.dial(Duration::ZERO).await.err(), Some(BrokerError::Failed));
 
         let warning = fixture.sockets.warnings().next().unwrap();
-        assert!(warning.contains("broker.sock"), "{warning}");
+        assert!(warning.message.contains("broker.sock"), "{warning}");
     }
 
     #[tokio::test]

@@ -10,7 +10,7 @@ use nova_daemon::component::{Component, ReloadError};
 use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::{FileVersions, versions};
 use nova_identity::{IdentityError, ServerCertificate};
-use nova_proto::admin::Problem;
+use nova_proto::admin::{Problem, ProblemCode};
 use nova_supervisor_config::CertificateConfig;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -48,7 +48,10 @@ impl Component for CertificateCell {
             return Vec::new();
         }
 
-        vec![Problem::other(format!("{} has expired; renew {}", self.name(), self.config.chain.display()))]
+        vec![Problem::new(
+            ProblemCode::CertificateExpiring,
+            format!("{} has expired; renew {}", self.name(), self.config.chain.display()),
+        )]
     }
 
     fn watched_files(&self) -> FileVersions {

@@ -20,7 +20,7 @@ use nova_daemon::guest::{AcceptOutcome, GuestSocket, HybridListener, UnknownGues
 use nova_daemon::metrics::MetricsSnapshot;
 use nova_daemon::pressure::{AcceptBackoff, AcceptPressure};
 use nova_model::Backend;
-use nova_proto::admin::Problem;
+use nova_proto::admin::{Problem, ProblemCode};
 use nova_proto::ids::{PodUid, WorkloadId};
 use nova_syscall_config::Config;
 use tokio::sync::{mpsc, watch};
@@ -298,22 +298,25 @@ impl Component for GuestRegistry {
         if self.decider.is_recording() {
             let warning = "record mode is on: apps may make unapproved syscalls; remove [node] record once recording \
                  is complete";
-            return vec![Problem::other(warning)];
+            return vec![Problem::new(ProblemCode::RecordMode, warning)];
         }
 
-        let mut warnings = BTreeSet::new();
+        let mut recorded = BTreeSet::new();
+        let mut missing = BTreeSet::new();
         for guest in self.list() {
             let app = &guest.endpoint.app;
             if guest.endpoint.is_recorded {
                 let warning =
                     format!("workload {} is being recorded, so it may make unapproved syscalls", app.workload);
-                warnings.insert(warning);
+                recorded.insert(warning);
             } else if !guest.endpoint.has_containers && !self.decider.profiles.has_profile(app) {
-                warnings.insert(decider::missing_profile_message(app));
+                missing.insert(decider::missing_profile_message(app));
             }
         }
 
-        warnings.into_iter().map(Problem::other).collect()
+        let recorded = recorded.into_iter().map(|message| Problem::new(ProblemCode::RecordMode, message));
+        let missing = missing.into_iter().map(|message| Problem::new(ProblemCode::ProfileMissing, message));
+        recorded.chain(missing).collect()
     }
 
     fn collect_metrics(&self, metrics: &mut MetricsSnapshot) {

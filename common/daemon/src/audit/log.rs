@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
 use std::time::{Duration, Instant};
 
-use nova_proto::admin::Problem;
+use nova_proto::admin::{Problem, ProblemCode};
 use serde::Serialize;
 
 use super::health::LogHealth;
@@ -168,7 +168,10 @@ impl AuditLog {
 
     /// Returns a warning if the log's disk is running out of space, or if rotation or retention fails.
     pub fn warning(&self) -> Option<Problem> {
-        self.health.maintenance_warning().map(Problem::other).or_else(|| self.health.space.warning())
+        self.health
+            .maintenance_warning()
+            .map(|message| Problem::new(ProblemCode::AuditMaintenance, message))
+            .or_else(|| self.health.space.warning())
     }
 
     /// Returns the number of records lost since the log was opened.

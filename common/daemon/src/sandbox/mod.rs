@@ -21,7 +21,7 @@ use landlock::{
     RulesetStatus, Scope, make_bitflags, path_beneath_rules,
 };
 use nix::unistd::{AccessFlags, access};
-use nova_proto::admin::Problem;
+use nova_proto::admin::{Problem, ProblemCode};
 
 use crate::component::Component;
 use crate::config::SandboxConfig;
@@ -249,11 +249,16 @@ impl Component for Confinement {
 
     fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
         if !self.has_landlock {
-            return vec![Problem::other(NO_LANDLOCK)];
+            return vec![Problem::new(ProblemCode::LandlockMissing, NO_LANDLOCK)];
         }
         let warning =
             |path: &PathBuf| format!("{} now leads outside the sandbox; restart this daemon to use it", path.display());
-        self.watched.iter().filter(|path| is_denied(path)).map(warning).map(Problem::other).collect()
+        self.watched
+            .iter()
+            .filter(|path| is_denied(path))
+            .map(warning)
+            .map(|message| Problem::new(ProblemCode::FileOutsideSandbox, message))
+            .collect()
     }
 }
 

@@ -26,7 +26,7 @@ use nova_daemon::component::Component;
 use nova_daemon::error_chain::{BoxError, MultiError};
 use nova_daemon::file_watch::{self, FileVersions};
 use nova_daemon::metrics::MetricsSnapshot;
-use nova_proto::admin::Problem;
+use nova_proto::admin::{Problem, ProblemCode};
 use nova_proto::ids::ImageDigest;
 
 pub use self::app::AppIdentity;
@@ -191,7 +191,7 @@ impl Component for ProfileStore {
     }
 
     fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
-        self.ignored().into_iter().map(Problem::other).collect()
+        self.ignored().into_iter().map(|message| Problem::new(ProblemCode::ProfileIgnored, message)).collect()
     }
 
     fn collect_metrics(&self, metrics: &mut MetricsSnapshot) {

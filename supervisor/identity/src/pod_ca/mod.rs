@@ -24,7 +24,7 @@ use arc_swap::ArcSwapOption;
 use nova_daemon::component::Component;
 use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::{FileVersions, versions};
-use nova_proto::admin::Problem;
+use nova_proto::admin::{Problem, ProblemCode};
 use nova_proto::trust::MAX_EXTRA_ROOTS_LEN;
 use rcgen::Issuer;
 use rustls::crypto::aws_lc_rs::sign::any_ecdsa_type;
@@ -163,10 +163,13 @@ impl Component for PodCaIssuer {
         let Some(expiry) = expiry.filter(|expiry| *expiry < now + EXPIRY_WARNING_PERIOD) else { return Vec::new() };
         let expiry = humantime::format_rfc3339_seconds(expiry);
 
-        vec![Problem::other(format!(
-            "[interception] the intermediate or a CA above it expires at {expiry}: replace the chain and \
+        vec![Problem::new(
+            ProblemCode::CertificateExpiring,
+            format!(
+                "[interception] the intermediate or a CA above it expires at {expiry}: replace the chain and \
              key; no restart is needed"
-        ))]
+            ),
+        )]
     }
 
     fn watched_files(&self) -> FileVersions {

@@ -28,7 +28,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use ipnet::IpNet;
 use nova_daemon::component::Component;
-use nova_proto::admin::Problem;
+use nova_proto::admin::{Problem, ProblemCode};
 
 use self::wire::{Op, Reply, Request, Status};
 use super::outbound;
@@ -143,7 +143,7 @@ impl Component for Routes {
         let has_exited = matches!(self, Self::Managed(helper) if helper.has_exited());
         let warning = "the route helper has exited: new endpoints cannot get routes and old routes are not removed; \
              restart the supervisor";
-        if has_exited { vec![Problem::other(warning)] } else { Vec::new() }
+        if has_exited { vec![Problem::new(ProblemCode::RouteHelperExited, warning)] } else { Vec::new() }
     }
 }
 

@@ -5,6 +5,7 @@
 mod logging;
 mod metrics;
 mod stack;
+mod warnings;
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -76,8 +77,8 @@ fn wait_for_alerts(stack: &Stack, names: &[&str], matches: impl Fn(&BTreeSet<Str
     let expected = names.iter().map(|name| (*name).to_owned()).collect();
     let mut last = BTreeSet::new();
     wait_until(&format!("{names:?} fire"), || {
-        // Free space depends on the machine.
-        let alerts = stack.query(r#"ALERTS{alertstate="firing", alertname!="NovaAuditDiskLow"}"#);
+        // Free space and some warnings depend on the machine.
+        let alerts = stack.query(r#"ALERTS{alertstate="firing", alertname!~"NovaAuditDiskLow|NovaWarning"}"#);
         let firing = alerts.iter().map(|alert| text(&alert["metric"]["alertname"]).to_owned()).collect();
         if firing != last {
             eprintln!("firing: {firing:?}");

@@ -143,7 +143,7 @@ pub(super) fn id_of(code: ProblemCode) -> Option<&'static str> {
         ProblemCode::EndpointsInvalid => "endpoints.invalid",
         ProblemCode::SupervisorUnavailable => "agent.no_supervisor",
         ProblemCode::LabSettings => "supervisor.settings",
-        ProblemCode::EndpointStatus | ProblemCode::Other => return None,
+        _ => return None,
     })
 }
 
