@@ -315,8 +315,13 @@ fn edit(dir: &Path, name: &str, old: &str, new: &str) -> std::io::Result<()> {
 
 fn open(dir: &Path, is_gated: bool) -> anyhow::Result<DirectoryController> {
     let gate = is_gated.then(|| (dir.join("approvers.json"), dir.join("approvals")));
-    let paths =
-        InputPaths { rules: dir.join("rules"), workloads: dir.join("workloads.yaml"), key: dir.join("key.pem"), gate };
+    let paths = InputPaths {
+        rules: dir.join("rules"),
+        workloads: dir.join("workloads.yaml"),
+        key: dir.join("key.pem"),
+        site: Vec::new(),
+        gate,
+    };
 
     let config = DirectoryConfig {
         state: dir.join("state"),

@@ -15,6 +15,7 @@ pub mod renewal;
 pub mod review;
 pub mod rules;
 pub mod simulate;
+pub mod site;
 pub mod spec;
 #[cfg(test)]
 mod testing;

@@ -6,6 +6,7 @@ use nova_bundle::{BundleError, Claims, SignError, SigningKey};
 use nova_daemon::report::Report;
 use nova_engine::data::NodeData;
 use nova_engine::engine::{LoadError, Policy, TestVector, VECTORS_FILE, WASM_ENTRY_POINT, WASM_FILE};
+use nova_engine::site::SITE_DIR;
 use nova_engine::{REGO, WASM};
 use thiserror::Error;
 
@@ -91,7 +92,7 @@ pub fn build_tested_bundle(
     options: &PublishOptions<'_>,
 ) -> Result<Vec<u8>, PublishError> {
     let bundle = build_bundle_with_vectors(data, &sample_vectors(data), engine, options)?;
-    Policy::load(nova_engine::dangerous_unverified(&bundle)?)?.self_test()?;
+    Policy::load_tested(nova_engine::dangerous_unverified(&bundle)?, &data.trust_domain)?;
     Ok(bundle)
 }
 
@@ -128,6 +129,10 @@ pub fn build_bundle_with_vectors(
         (REGO_FILE.to_owned(), REGO.as_bytes().to_vec()),
         (VECTORS_FILE.to_owned(), serde_json::to_vec(vectors)?),
     ]);
+
+    for (name, text) in &data.site_modules {
+        files.insert(format!("{SITE_DIR}{name}"), text.as_bytes().to_vec());
+    }
 
     if engine == EngineKind::Wasm {
         // Must equal the archive entry's name exactly, because OPA compares them as strings.

@@ -15,7 +15,7 @@ use crate::cli_support::{
 fn verify_reports_rejection_reason() {
     let dir = fixture();
     let dir = dir.path();
-    let good = verify(dir, "b.tar.gz", "--scope node-1 --self-test");
+    let good = verify(dir, "b.tar.gz", "--scope node-1");
     assert_field(&good, 0, "/accepted", true);
 
     let serial = json(&good)["serial"].as_u64().unwrap();
@@ -179,7 +179,8 @@ fn signs_directory() {
     std::fs::write(dir.join("in/nova/a.rego"), "package nova.a\n").unwrap();
     let signed = run_line(dir, "bundle sign in --scope n --key key.pem --key-id k1 -o s.tar.gz");
     assert_success(&signed);
-    assert_success(&verify(dir, "s.tar.gz", "--scope n"));
+    // The signature is valid, so verification gets as far as the manifest.
+    assert_rejected(&verify(dir, "s.tar.gz", "--scope n"), "no_serial");
 
     let inspected = run(dir, &["bundle", "inspect", "s.tar.gz"]);
     assert_eq!(json(&inspected)["scope"], "n", "{inspected:?}");
@@ -249,12 +250,10 @@ fn verify_matches_test_vectors() {
         let claims = ["--scope", field("scope"), "--now", "1800000000"];
         let output = run(dir.path(), &[&["bundle", "verify", &file][..], &keys, &claims].concat());
         let report = json(&output);
-        let accept = case["recommended_accept"] == true;
-        let expected = (Some(if accept { 0 } else { 2 }), &accept.into());
-        assert_eq!((exit_code(&output), &report["accepted"]), expected, "{file}: {output:?}");
+        assert_field(&output, 2, "/accepted", false);
 
-        let has_reason = report["reason"].as_str().is_some_and(|reason| !reason.is_empty());
-        assert!(accept || has_reason, "{file}: {output:?}");
+        // None of these bundles is meant for nova, so a valid one fails only at the manifest's metadata.
+        assert_eq!(report["reason"] == "no_serial", case["recommended_accept"] == true, "{file}: {output:?}");
     }
 }
 

@@ -185,3 +185,17 @@ fn replays_many_distinct_paths() {
     println!("replayed {count} records in {:.1?}", started.elapsed());
     assert_field(&output, 2, "/newly_denied/groups/0/count", count.div_ceil(2));
 }
+
+#[test]
+fn simulates_site_modules() {
+    let dir = fixture();
+    let dir = dir.path();
+    fs::write(dir.join("s.rego"), crate::site::module(r#"deny contains 1 if input.path == "/new/a""#)).unwrap();
+
+    for (reason, option, code) in
+        [("rule", "--site-rego s.rego", 2), ("site_denied", "--site-rego s.rego", 0), ("site_denied", "", 4)]
+    {
+        fs::write(dir.join("log"), format!("{}\n", record(&request("a", "/new/a"), reason))).unwrap();
+        assert_eq!(exit_code(&run_line(dir, &format!("{SIMULATE} {option} log"))), Some(code), "{reason} {option}");
+    }
+}

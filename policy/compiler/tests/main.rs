@@ -12,3 +12,4 @@ mod cli_support;
 mod controller;
 #[cfg(feature = "wasm")]
 mod opa;
+mod site;

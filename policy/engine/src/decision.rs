@@ -24,12 +24,16 @@ pub struct Decision {
     pub credential: Arc<str>,
     /// Reason code, consistent with `allow`.
     pub reason: DecisionReason,
+    /// The name and the message or error of the site module that denied the call, as bounded printable ASCII. It must
+    /// never reach the client. A thin pointer, since every open connection holds a decision.
+    #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
+    pub site_message: Option<Arc<String>>,
 }
 
 impl Decision {
     /// Creates a denial with the given reason.
     pub fn deny(reason: DecisionReason) -> Self {
-        Self { allow: false, would_deny: false, rule_id: "".into(), credential: "".into(), reason }
+        Self { allow: false, would_deny: false, rule_id: "".into(), credential: "".into(), reason, site_message: None }
     }
 
     /// Validates a decision returned by an engine: engines must be allowed to produce its reason, and `allow` must
@@ -96,6 +100,8 @@ pub enum DecisionReason {
     GetBody,
     /// A ceiling of the tenant forbids the destination.
     Ceiling,
+    /// A site module denies a call that the policy allows.
+    SiteDenied,
     /// The engine failed, exceeded its budget or returned an invalid decision.
     EngineError,
 }
@@ -113,7 +119,7 @@ impl DecisionReason {
 
     /// Parses a reason code, accepting only those that an engine may return.
     pub(crate) fn from_engine(code: &str) -> Option<Self> {
-        code.parse().ok().filter(|reason| *reason != Self::EngineError)
+        code.parse().ok().filter(|reason| !matches!(reason, Self::EngineError | Self::SiteDenied))
     }
 }
 
@@ -125,6 +131,7 @@ impl From<DecisionReason> for Reason {
             DecisionReason::WouldDeny => Self::WouldDeny,
             DecisionReason::NoGrant => Self::NoGrant,
             DecisionReason::Ceiling => Self::Ceiling,
+            DecisionReason::SiteDenied => Self::SiteDenied,
             DecisionReason::L7Mismatch => Self::L7Mismatch,
             DecisionReason::EscapedSlash => Self::EscapedSlash,
             DecisionReason::EscapedPercent => Self::EscapedPercent,

@@ -22,12 +22,14 @@ mod modules;
 pub mod path;
 pub mod query;
 pub mod reference;
+pub mod site;
 mod suggest;
 pub mod transport;
 
 use nova_bundle::{BundleError, VerifiedBundle, VerifyOptions};
 
 pub use self::engine::{Evaluator, LoadError, Policy};
+pub use self::modules::RefusedFunctionError;
 
 /// The static Rego policy included in every bundle.
 pub const REGO: &str = include_str!("../../rego/authz.rego");

@@ -250,13 +250,14 @@ impl Query {
     }
 
     /// Returns whether the supervisor sends this `http://` URL, which has no port, to port 443.
-    fn is_upgraded(&self, data: &NodeData, source: &str, host: &Host) -> bool {
+    fn is_upgraded(&self, policy: &Policy, source: &str, host: &Host) -> bool {
+        let data = policy.data();
         let http = self.apply_operation(Input::egress_connect(source, host, HTTP_PORT));
         let https = self.apply_operation(Input::egress_connect(source, host, DEFAULT_PORT));
 
-        match PortClaim::of_http(data, &http, &reference::decide(data, &http)) {
+        match PortClaim::of_http(data, &http, &policy.preview(&http)) {
             PortClaim::None => !reference::candidates(data, &https).is_empty(),
-            claim => PortClaim::of_https(data, &https, &reference::decide(data, &https)) > claim,
+            claim => PortClaim::of_https(data, &https, &policy.preview(&https)) > claim,
         }
     }
 
@@ -284,7 +285,7 @@ impl Query {
         let mut inputs = Vec::new();
         let (source, target) = self.workloads(data)?;
         if let Some(source) = source.as_deref().filter(|source| policy.has_workload(source)) {
-            inputs.push(self.deciding_input(policy, self.egress_input(source, &target, data)?)?);
+            inputs.push(self.deciding_input(policy, self.egress_input(source, &target, policy)?)?);
         }
 
         let target = target.as_str();
@@ -296,7 +297,7 @@ impl Query {
             let port = self.ingress_port(target, number, data)?;
             let input_for =
                 |address| self.apply_operation(Input::ingress_connect(target, port.as_str(), &peer, address));
-            let source_ips = self.source_ips(data, &input_for(ANY_ADDRESS), source.as_deref().map(addresses))?;
+            let source_ips = self.source_ips(policy, &input_for(ANY_ADDRESS), source.as_deref().map(addresses))?;
             inputs.extend(source_ips.into_iter().map(input_for));
         }
 
@@ -335,9 +336,10 @@ impl Query {
     }
 
     /// Returns the caller addresses to evaluate. `input` is the ingress input with a placeholder address.
-    fn source_ips(&self, data: &NodeData, input: &Input, own: Option<Vec<IpAddr>>) -> Result<Vec<IpAddr>, QueryError> {
+    fn source_ips(&self, policy: &Policy, input: &Input, own: Option<Vec<IpAddr>>) -> Result<Vec<IpAddr>, QueryError> {
         let mut known = self.source_ip.map(|address| vec![address]).or(own).unwrap_or_default();
-        let depends_on_ip = reference::depends_on_source_ip(data, input);
+        let site_reads_ip = policy.data().site_modules.values().any(|text| text.contains("src_ip"));
+        let depends_on_ip = site_reads_ip || reference::depends_on_source_ip(policy.data(), input);
         match known.as_slice() {
             [] if depends_on_ip => {
                 let from = match &self.from {
@@ -348,7 +350,7 @@ impl Query {
                 return Err(QueryError::Address { from, to: self.to.clone() });
             }
             [] => known.push(ANY_ADDRESS),
-            _ if !depends_on_ip => known.truncate(1),
+            _ if !depends_on_ip && !policy.has_custom_rego() => known.truncate(1),
             _ => {}
         }
 
@@ -372,7 +374,8 @@ impl Query {
         }
     }
 
-    fn egress_input(&self, source: &str, target: &str, data: &NodeData) -> Result<Input, QueryError> {
+    fn egress_input(&self, source: &str, target: &str, policy: &Policy) -> Result<Input, QueryError> {
+        let data = policy.data();
         let host = Host::parse(&self.to).map_err(|error| QueryError::Host(self.to.clone(), error))?;
         if self.operation == Operation::Lookup {
             return Ok(Input::egress_lookup(source, &host));
@@ -395,7 +398,7 @@ impl Query {
                     ports.iter().find(|(name, _)| name == text).map(|(_, number)| *number).ok_or_else(port_error)?
                 }
             },
-            None if self.uses_tls == Some(false) && !self.is_upgraded(data, source, &host) => HTTP_PORT,
+            None if self.uses_tls == Some(false) && !self.is_upgraded(policy, source, &host) => HTTP_PORT,
             None if self.uses_tls.is_some() => DEFAULT_PORT,
             None => match ports.as_slice() {
                 [] => DEFAULT_PORT,

@@ -1,7 +1,8 @@
 //! The reference evaluator: computes decisions directly from the typed data, without an engine.
 //!
 //! `explain` prints its steps, the compiler uses it for the expected results of a bundle's self-test, and a property
-//! test compares it with the engine.
+//! test compares it with the engine. It sees no Rego, so only an [`Evaluator`](crate::Evaluator) can tell what a node
+//! decides under a bundle.
 
 use std::net::IpAddr;
 
@@ -286,6 +287,7 @@ fn allow_by(rule: &RuleEntry) -> Decision {
         rule_id: rule.id.as_str().into(),
         credential: rule.credential.as_str().into(),
         reason: DecisionReason::Rule,
+        site_message: None,
     }
 }
 

@@ -89,6 +89,7 @@ impl TunnelRule<'_> {
 impl PortClaim {
     /// Returns the claim of port 80, given the `decision` for the request `input` on it.
     pub fn of_http(data: &NodeData, input: &Input, decision: &Decision) -> Self {
+        let decision = &before_site_modules(data, input, decision);
         let target = rule_target(data, input, &decision.rule_id);
         let specificity = target.map_or(Specificity::Wildcard(0), EgressTarget::specificity);
 
@@ -104,6 +105,7 @@ impl PortClaim {
     /// Returns the claim of port 443, which gets the request if its claim is the stronger one. It can allow the request
     /// only if one of its rules adds TLS.
     pub fn of_https(data: &NodeData, input: &Input, decision: &Decision) -> Self {
+        let decision = &before_site_modules(data, input, decision);
         if decision.allow && !TunnelRules::new(data, input).adds_tls() {
             return Self::None;
         }
@@ -148,6 +150,11 @@ pub fn dial_target(data: &NodeData, input: &Input, decision: &Decision) -> Optio
     }
 
     Some(target)
+}
+
+/// A site module must not choose the port, or denying a request on 443 could send it to port 80 without TLS.
+fn before_site_modules(data: &NodeData, input: &Input, decision: &Decision) -> Decision {
+    if decision.site_message.is_none() { decision.clone() } else { reference::decide(data, input) }
 }
 
 fn rule_target<'d>(data: &'d NodeData, input: &Input, rule_id: &str) -> Option<&'d EgressTarget> {

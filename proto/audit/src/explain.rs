@@ -81,6 +81,8 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
         Reason::Ceiling => {
             format!("A ceiling of the tenant {tenant} forbids this destination, so no rule can allow it.")
         }
+        Reason::SiteDenied if record.site_message.is_empty() => String::from("A site module denied the call."),
+        Reason::SiteDenied => format!("A site module denied the call ({}).", record.site_message),
         Reason::L7Mismatch if is_inbound => {
             format!("The rules for {workload} admitted this caller, but not this method and path.")
         }
@@ -128,6 +130,9 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
         Reason::CredentialEchoed => String::from("The response contained the secret, so it was withheld from the app."),
         Reason::PolicyRevoked => String::from("The grant was removed while the connection was open."),
         Reason::NoPolicy => String::from("The supervisor had no active policy, so it denied every call."),
+        Reason::EngineError if !record.site_message.is_empty() => {
+            format!("A site module failed, so the call was denied ({}).", record.site_message)
+        }
         Reason::EngineError => String::from("The policy engine failed or exceeded its budget, so the call was denied."),
         Reason::AuditUnavailable => String::from("The audit log could not be written. Free up disk space."),
         Reason::Malformed => {

@@ -118,6 +118,9 @@ pub struct NetworkRecord {
     /// Error text sent to the client.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub fault: String,
+    /// The site module that denied the call, and its message or error.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub site_message: String,
     /// Name of the credential.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub credential: String,

@@ -17,6 +17,8 @@ pub enum Reason {
     NoGrant,
     /// A ceiling of the caller's tenant forbids the destination.
     Ceiling,
+    /// A site module denies a call that the rules allow.
+    SiteDenied,
     /// Rules cover this caller and callee, but none allows the method and path.
     L7Mismatch,
     /// The path contains an encoded slash, which no applicable rule accepts.
@@ -172,6 +174,7 @@ impl Reason {
             Self::Rule | Self::Connect | Self::WouldDeny | Self::Done => PublicReason::Ok,
             Self::NoGrant
             | Self::Ceiling
+            | Self::SiteDenied
             | Self::L7Mismatch
             | Self::NeedsOpaqueGrant
             | Self::NeedsMcpMessage

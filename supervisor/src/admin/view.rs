@@ -108,10 +108,9 @@ fn remedy(error: CredentialDenialReason) -> &'static str {
 
 /// Returns the engine's verdict along with the checks that led to it.
 pub(super) fn explanation(policy: &Policy, input: &Input) -> ExplanationView {
-    let verdict = dry_run(policy, input);
     let explanation = explain::explain(policy, input);
     ExplanationView {
-        decision: decision(policy, &verdict),
+        decision: decision(policy, &explanation.decision),
         rules: explanation.rules.into_iter().map(rule_view).collect(),
         omitted: explanation.omitted,
         hint: explanation.hint,

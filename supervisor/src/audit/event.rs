@@ -79,6 +79,8 @@ pub struct AuditEvent {
     pub detail: Option<Detail>,
     /// The defect in the request, as reported to its sender.
     pub fault: String,
+    /// The message or error of a site module. Unlike `fault`, it is never reported to the client.
+    pub site_message: Option<Arc<String>>,
     /// Name of the credential, never its value.
     pub credential: String,
     /// Whether the credential's value was put into the request.
@@ -141,6 +143,7 @@ impl AuditEvent {
             reason: Reason::Aborted,
             detail: None,
             fault: String::new(),
+            site_message: None,
             credential: String::new(),
             credential_injected: false,
             additional_credentials: Vec::new(),
@@ -252,6 +255,7 @@ impl AuditEvent {
         line.text("policy_reason", policy_reason.filter(|reason| *reason != self.reason.as_str()).unwrap_or_default())?;
         line.text("detail", self.detail.map_or("", Detail::as_str))?;
         line.text("fault", &self.fault)?;
+        line.optional("site_message", self.site_message.as_deref())?;
         line.text("credential", &self.credential)?;
         let is_injected = self.credential_injected && self.verdict != Verdict::Deny;
         line.optional("credential_injected", (!self.credential.is_empty()).then_some(is_injected))?;
@@ -402,6 +406,7 @@ mod tests {
             reason: Reason::ClientRejectedCa,
             detail: Some(Detail::Sentence(CaRejection::UnknownCa)),
             fault: "a \"quoted\" name".into(),
+            site_message: Some(Arc::new("site.rego: closed".into())),
             credential: "key".into(),
             credential_injected: true,
             additional_credentials: vec!["other".into()],

@@ -53,6 +53,7 @@ impl Record {
         (*decision.rule_id).clone_into(&mut event.rule);
         (*decision.credential).clone_into(&mut event.credential);
         event.policy_reason = Some(decision.reason);
+        event.site_message.clone_from(&decision.site_message);
     }
 
     /// Denies the call without a policy decision, and clears any earlier decision from this record.
@@ -61,6 +62,7 @@ impl Record {
         (event.revision, event.input, event.policy_reason) = Default::default();
         event.engine = "";
         event.phase = None;
+        event.site_message = None;
         (event.rule, event.credential) = Default::default();
         self.deny(reason);
     }

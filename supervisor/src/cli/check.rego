@@ -15,8 +15,41 @@ disagreements := [object.union(call, {"opa": result}) |
 ]
 
 decide(call) := result if {
-	result := data.nova.authz.decision with input as call
+	decision := data.nova.authz.decision with input as call
+	result := narrow(call, decision)
 } else := null
+
+# Site modules apply last, to each interpretation of an allowed call.
+narrow(call, decision) := {"allow": false, "audit": false, "rule_id": "", "credential": "", "reason": "site_denied"} if {
+	decision.allow
+	some request in requests(call)
+	seen := object.union_n([call, workload(call), callee(call, decision), request])
+	count(data.nova.site.deny) > 0 with input as seen
+} else := decision
+
+requests(call) := {{"method": method, "path": path} |
+	some method in {call.method, object.get(call, "method_override", call.method)}
+	some reading in ({call.path} | {other | other := call.readings[_][_]})
+	some path in {reading, regex.replace(regex.replace(replace(reading, "%2F", "/"), ";[^/]*", ""), "/+", "/")}
+} if {
+	call.path
+} else := {{}}
+
+workload(call) := {key: split(call[key], "@")[0] | some key in ["source", "target"]}
+
+callee(call, decision) := {"dest_host": hosts[0]} if {
+	subjects := data.nova.authz.subjects with input as call
+	hosts := [target.host |
+		some subject in subjects
+		some rule, targets in data.nova.targets[subject]
+		decision.rule_id in {"", rule}
+		some target in targets
+		call.dest_host in target.aliases
+	]
+	count(hosts) > 0
+} else := {"dest_host": concat(".", [call.dest_host, split(call.source, "/")[0], "nova"])} if {
+	regex.match("^[^.:]+$", call.dest_host)
+} else := {}
 
 agrees(record, result) if {
 	result.reason == object.get(record, "policy_reason", record.reason)

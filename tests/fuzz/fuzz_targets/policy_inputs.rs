@@ -1,5 +1,5 @@
 //! Fuzzes the policy crate's text inputs: decision inputs, queries, gate states, approvals, verification keys
-//! and caller maps. Nothing may panic, and `decide` and `explain` must agree.
+//! and caller maps. Nothing may panic, and the engine and the reference evaluator must agree.
 #![no_main]
 
 use std::sync::OnceLock;
@@ -45,7 +45,9 @@ fuzz_target!(|text: &str| {
 fn check_decision(policy: &Policy, input: &Input) {
     let decision = Evaluator::new().decide(policy, input);
     // An input with thousands of names exhausts the engine's budget, which results in a denial.
-    assert!(decision.reason == DecisionReason::EngineError || explain(policy, input).decision == decision);
+    let expected = nova_engine::reference::decide(policy.data(), input);
+    assert!(decision.reason == DecisionReason::EngineError || expected == decision);
+    let _ = explain(policy, input);
     let text = serde_json::to_string(input).unwrap();
     assert_eq!(serde_json::from_str::<Input>(&text).ok().as_ref(), Some(input));
 }
@@ -58,7 +60,7 @@ fn simulate(log: &str) {
         (rules, nova_model::parse("w", WORKLOADS).unwrap())
     });
 
-    let (mut simulation, _) = Simulation::new(rules, table.clone());
+    let (mut simulation, _) = Simulation::new(rules, table.clone(), Default::default());
     log.lines().for_each(|line| simulation.replay(line.as_bytes()));
     assert!(serde_json::to_string(&simulation.finish()).unwrap().is_ascii());
 }

@@ -7,9 +7,9 @@ use std::process::ExitCode;
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use nova_bundle::{BundleError, Claims, SigningKey, VerifyOptions};
-use nova_engine::engine::Policy;
+use nova_engine::engine::{Policy, restricted_to_other};
 use nova_engine::verify;
-use nova_model::WorkloadRef;
+use nova_model::{DEV_TRUST_DOMAIN, WorkloadRef};
 use nova_policy::controller::NodeId;
 use nova_policy::publish::{EngineKind, MAX_SERIAL, PublishOptions, build_tested_bundle, is_bundle_file};
 use nova_policy::renewal::next_serial;
@@ -22,7 +22,7 @@ pub(super) enum BundleCommand {
     Build(BuildArgs),
     /// Sign a directory as a bundle, such as unpacked `opa build` output
     Sign(SignArgs),
-    /// Verify a bundle and print the result as JSON
+    /// Verify, load and test a bundle as a node does, and print the result as JSON
     ///
     /// Exits with 0 if the bundle is accepted, or with 2 and a reason code if it is rejected.
     Verify(VerifyArgs),
@@ -115,9 +115,12 @@ pub(super) struct VerifyArgs {
     /// Require a serial greater than this one
     #[arg(long)]
     newer_than: Option<u64>,
-    /// Also load the policy and run the bundle's test vectors
-    #[arg(long)]
-    self_test: bool,
+    /// Trust domain of the node; by default, any is accepted
+    #[arg(long, value_name = "DOMAIN")]
+    trust_domain: Option<String>,
+    /// Verify for this workload's dedicated supervisor (NAME or TENANT/NAME)
+    #[arg(long, value_name = "WORKLOAD")]
+    only: Option<WorkloadRef>,
 }
 
 pub(super) fn run(command: BundleCommand) -> anyhow::Result<ExitCode> {
@@ -263,9 +266,15 @@ fn run_verify(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
         "key_id": bundle.key_id(), "expires": bundle.expires(), "sha256": bundle.sha256(),
     });
 
-    let self_test = args.self_test.then(|| Policy::load(bundle).and_then(|policy| policy.self_test()));
-    if let Some(Err(error)) = self_test {
+    if let Some(only) = restricted_to_other(&bundle, args.only.as_ref()) {
+        let message = format!("only the dedicated supervisor of {only} loads this bundle: pass --only {only}");
+        return Ok(print_rejection("for_one_workload", &message));
+    }
+    if let Err(error) = Policy::load_tested(bundle, args.trust_domain.as_deref().unwrap_or(DEV_TRUST_DOMAIN)) {
         return Ok(print_rejection(error.reason(), &error));
+    }
+    if args.scope.is_empty() {
+        return Ok(print_rejection("scope_mismatch", &"signed for no node: set the claim `scope` to the node's ID"));
     }
 
     println!("{summary}");

@@ -33,6 +33,9 @@ pub(super) struct ControllerArgs {
     /// Workload table: endpoints.yaml or placements.yaml
     #[arg(long)]
     workloads: PathBuf,
+    /// Rego module in the package nova.site, which can only deny (repeatable)
+    #[arg(long, value_name = "FILE")]
+    site_rego: Vec<PathBuf>,
     /// Private key file (PKCS#8 PEM, mode 0600)
     #[arg(long)]
     key: PathBuf,
@@ -105,7 +108,7 @@ pub(super) fn run(args: ControllerArgs) -> anyhow::Result<ExitCode> {
     args.approvers.as_deref().map(files::read_keys).transpose()?;
     let approvals = args.approvals.clone().unwrap_or_default();
     let reporter = Arc::new(Reporter { status_file: state.join(STATUS_FILE), approvals, stats: Mutex::default() });
-    let paths = InputPaths { rules, workloads, key, gate: args.approvers.zip(args.approvals) };
+    let paths = InputPaths { rules, workloads, site: args.site_rego, key, gate: args.approvers.zip(args.approvals) };
 
     let config = DirectoryConfig { state, output, nodes, key_id, lifetime: expires, engine, lab };
     let controller = DirectoryController::open(paths, config)?;

@@ -9,6 +9,7 @@ use nova_engine::engine::{Evaluator, Policy};
 use nova_engine::input::Input;
 use nova_engine::method_guard;
 use nova_engine::query::Query;
+use nova_model::DEV_TRUST_DOMAIN;
 
 use super::{EXIT_REJECTED, files};
 
@@ -35,13 +36,21 @@ pub(super) struct DecideArgs {
 impl DecideArgs {
     fn load(&self) -> anyhow::Result<(Policy, Vec<Input>)> {
         let bundle = nova_engine::dangerous_unverified(&files::read(&self.bundle)?)?;
-        let policy = Policy::load(bundle)?;
-        let inputs = match (&self.pair, &self.input) {
-            (Some(pair), _) => pair.parse::<Query>()?.inputs(&policy, &|_| Vec::new())?,
-            (None, Some(input)) => vec![policy.to_bundle_domain(&read_input(input)?)],
-            (None, None) => anyhow::bail!("specify --input or --pair"),
+        let policy = Policy::load(bundle.clone())?;
+        if let Some(pair) = &self.pair {
+            let inputs = pair.parse::<Query>()?.inputs(&policy, &|_| Vec::new())?;
+            return Ok((policy, inputs));
+        }
+
+        let input = read_input(self.input.as_deref().context("specify --input or --pair")?)?;
+        let policy = match input.local_trust_domain() {
+            // A bundle without a trust domain adopts that of the node, which the input reveals.
+            Some(domain) if policy.data().trust_domain == DEV_TRUST_DOMAIN => {
+                Policy::load_for_trust_domain(bundle, domain)?
+            }
+            _ => policy,
         };
-        Ok((policy, inputs))
+        Ok((policy, vec![input]))
     }
 }
 

@@ -30,6 +30,12 @@ pub(super) struct ReviewArgs {
     /// Workload table that will replace it
     #[arg(long, requires = "live_workloads")]
     next_workloads: Option<PathBuf>,
+    /// Site module that is currently published (repeatable)
+    #[arg(long, value_name = "FILE")]
+    live_site_rego: Vec<PathBuf>,
+    /// Site module that will be published, matched by file name (repeatable)
+    #[arg(long, value_name = "FILE")]
+    next_site_rego: Vec<PathBuf>,
     /// Unique ID of this change, such as the number of its pull request
     ///
     /// Approvals are valid only for the same ID, so they cannot be used again for a later change.
@@ -83,8 +89,11 @@ struct HeldList {
 }
 
 pub(super) fn review(args: &ReviewArgs) -> anyhow::Result<ExitCode> {
-    let live = sources::read_proposal(&args.live, args.lab)?;
-    let next = sources::read_proposal(&args.next, args.lab)?;
+    let mut live = sources::read_proposal(&args.live, args.lab)?;
+    let mut next = sources::read_proposal(&args.next, args.lab)?;
+    let live_site = sources::read_site_modules(&args.live_site_rego, &mut live.report)?;
+    let next_site = sources::read_site_modules(&args.next_site_rego, &mut next.report)?;
+
     // The gate skips an invalid object, but a pipeline publishes files as a whole. An unread live rule could also hide
     // a widening.
     if let Some(report) = [&next.report, &live.report].into_iter().find(|report| !report.is_empty()) {
@@ -98,9 +107,12 @@ pub(super) fn review(args: &ReviewArgs) -> anyhow::Result<ExitCode> {
     let approvals: Vec<Approval> = approvals.collect::<anyhow::Result<Vec<Vec<_>>>>()?.concat();
     let signed = Approvals::Signed { approvals: &approvals, approvers: &approvers, signer: BundleSigner::Keys(&keys) };
 
+    let live_table = read_table(args.live_workloads.as_deref())?;
+    let next_table = read_table(args.next_workloads.as_deref())?;
+
     let mut gate = Gate::new(args.change.as_deref().unwrap_or_default());
-    let _ = gate.review(&live, &read_table(args.live_workloads.as_deref())?, Approvals::NotRequired);
-    let Review { held, approved, .. } = gate.review(&next, &read_table(args.next_workloads.as_deref())?, signed);
+    let _ = gate.review_with_site(&live, &live_table, &live_site, Approvals::NotRequired);
+    let Review { held, approved, .. } = gate.review_with_site(&next, &next_table, &next_site, signed);
     if args.json {
         let approved: serde_json::Map<_, _> = approved.into_iter().map(|(object, key)| (object, key.into())).collect();
         let verdict = if held.is_empty() { "publish" } else { "held" };
@@ -192,10 +204,22 @@ fn print_change(verdict: &str, held: &Held) {
     if let Some(object) = &held.waits_for {
         print_wrapped(&format!("  waits for: {object}"));
     }
-    print_wrapped(&format!("  before: {}", held.before.as_deref().unwrap_or("(none)")));
-    print_wrapped(&format!("  after:  {}", held.after));
+    print_form("before:", held.before.as_deref().unwrap_or("(none)"));
+    print_form("after: ", &held.after);
     if let Some(entry) = &held.credential {
         print_wrapped(&format!("  credential: {}", json!(entry)));
+    }
+}
+
+/// Prints a form of an object. The lines of a site module get a margin, so that none can pass for other output.
+fn print_form(label: &str, text: &str) {
+    if !text.contains('\n') {
+        return print_wrapped(&format!("  {label} {text}"));
+    }
+
+    println!("  {}", label.trim_end());
+    for line in text.lines() {
+        print_wrapped(&format!("  | {}", line.replace('\t', "    ")));
     }
 }
 

@@ -10,6 +10,7 @@ use anyhow::Context;
 use clap::Args;
 use flate2::bufread::MultiGzDecoder;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use nova_engine::site::SitePolicy;
 use nova_policy::simulate::{Call, Changes, Outcome, Simulation, Tally};
 
 use super::sources::{self, SourceArgs};
@@ -40,13 +41,14 @@ pub(super) struct SimulateArgs {
 }
 
 pub(super) fn run(args: &SimulateArgs) -> anyhow::Result<ExitCode> {
-    let (rules, table, report) = args.sources.parse()?;
+    let (rules, table, mut report) = args.sources.parse()?;
+    let site = args.sources.site_modules(&mut report)?;
     let table = match table {
         Some(table) if report.is_empty() => table,
         _ => return Ok(sources::print_diagnostics(&report)),
     };
 
-    let (mut simulation, mismatches) = Simulation::new(&rules, table);
+    let (mut simulation, mismatches) = Simulation::new(&rules, table, SitePolicy::new(&site)?);
     for mismatch in &mismatches.problems {
         eprintln!("warning: {mismatch}");
     }

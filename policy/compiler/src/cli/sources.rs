@@ -7,12 +7,13 @@ use anyhow::Context;
 use clap::Args;
 use nova_daemon::files::parent_dir;
 use nova_daemon::report::{self, Diagnostic, Report};
-use nova_engine::data::NodeData;
+use nova_engine::data::{NodeData, SiteSources};
 use nova_model::{DEV_TRUST_DOMAIN, Table};
 use nova_policy::compile::{Compiled, ceiling_warnings};
 use nova_policy::controller::list_rule_files;
 use nova_policy::review::{IneffectiveLimit, ineffective_limits};
 use nova_policy::rules::{self, MAX_PEM_BYTES, Proposal, RuleSet, SourceText};
+use nova_policy::site::SiteFiles;
 
 use super::{EXIT_INVALID, files};
 
@@ -25,6 +26,9 @@ pub(super) struct SourceArgs {
     /// Workload table: endpoints.yaml or placements.yaml
     #[arg(long)]
     workloads: PathBuf,
+    /// Rego module in the package nova.site, which can only deny (repeatable)
+    #[arg(long, value_name = "FILE")]
+    site_rego: Vec<PathBuf>,
     /// Lab mode: allow loopback destinations
     #[arg(long)]
     lab: bool,
@@ -34,7 +38,8 @@ impl SourceArgs {
     /// Compiles for `node`. The outer error is an I/O failure; the inner one holds the errors of the rules, or of a
     /// table without any valid entry. Other problems are printed as warnings, because they are normal during a rollout.
     pub(super) fn compile_for(&self, node: &str) -> anyhow::Result<Result<NodeData, Report>> {
-        let Proposal { rules, report: errors, .. } = read_proposal(&self.rules, self.lab)?;
+        let Proposal { rules, report: mut errors, .. } = read_proposal(&self.rules, self.lab)?;
+        let site = self.site_modules(&mut errors)?;
         let (table, mut report) = self.read_table()?;
         if !errors.is_empty() || (table.endpoints.is_empty() && !report.is_empty()) {
             report.append(errors);
@@ -47,7 +52,8 @@ impl SourceArgs {
             eprintln!("nova-policy: warning: {problem}");
         }
 
-        let data = compiled.node_data(node);
+        let mut data = compiled.node_data(node);
+        data.set_site_modules(site);
 
         // This usually means that the name is misspelled.
         if data.workloads.is_empty() {
@@ -68,6 +74,11 @@ impl SourceArgs {
         let table = report.is_empty().then_some(table);
         report.append(rule_report);
         Ok((rules, table, report))
+    }
+
+    /// Returns the valid site modules, and adds the errors of the others to `report`.
+    pub(super) fn site_modules(&self, report: &mut Report) -> anyhow::Result<SiteSources> {
+        read_site_modules(&self.site_rego, report)
     }
 
     /// Returns the rules and settings that are valid, but do not have the effect that they appear to have.
@@ -113,6 +124,18 @@ pub(super) fn read_proposal(path: &Path, lab: bool) -> anyhow::Result<Proposal> 
     Ok(rules::parse_available(&sources, unreadable, lab, &load))
 }
 
+/// Returns the valid site modules among `paths`, and adds the errors of the others to `report`.
+pub(super) fn read_site_modules(paths: &[PathBuf], report: &mut Report) -> anyhow::Result<SiteSources> {
+    let mut modules = SiteFiles::default();
+    for path in paths {
+        if let Err(error) = modules.add(path, &files::read_text(path)?) {
+            report.problems.push(error.diagnostic(path));
+        }
+    }
+
+    Ok(modules.into_sources())
+}
+
 /// Prints the diagnostics to stderr and returns the matching exit code.
 pub(super) fn print_diagnostics(report: &Report) -> ExitCode {
     eprintln!("{report}");
@@ -122,6 +145,7 @@ pub(super) fn print_diagnostics(report: &Report) -> ExitCode {
 
 pub(super) fn lint(sources: &SourceArgs, json: bool) -> anyhow::Result<ExitCode> {
     let (rules, table, mut report) = sources.parse()?;
+    sources.site_modules(&mut report)?;
     let warnings = sources.warnings(&rules, table.as_ref());
 
     // If the table is invalid, "unknown workload" diagnostics would only be noise.

@@ -5,9 +5,9 @@ use std::fmt::Write;
 use nova_engine::data::{EgressTarget, NodeData};
 use nova_engine::decision::DecisionReason::{self, Connect, L7Mismatch, NoGrant};
 use nova_engine::engine::{Evaluator, Policy};
-use nova_engine::explain::explain;
 use nova_engine::input::{Input, Peer};
 use nova_engine::query::{Query, QueryError};
+use nova_engine::reference;
 use nova_proto::ids::SpiffeId;
 
 use super::Compiled;
@@ -50,7 +50,7 @@ fn load(rules: &str, rows: &[(&str, &str, &str)]) -> (Policy, Vec<String>) {
 #[track_caller]
 fn decide(policy: &Policy, input: &Input) -> DecisionReason {
     let decision = Evaluator::new().decide(policy, input);
-    assert_eq!(decision, explain(policy, input).decision);
+    assert_eq!(decision, reference::decide(policy.data(), input));
     decision.reason
 }
 

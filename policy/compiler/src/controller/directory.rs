@@ -120,7 +120,11 @@ impl DirectoryController {
             fs::read_dir(approvals).map_err(io_error(approvals))?;
         }
 
-        let inputs = InputFiles::new(paths, rule_files);
+        // A controller that ran without a usable site module could publish nothing, not even revocations.
+        let mut inputs = InputFiles::new(paths, rule_files);
+        inputs.read_site_modules();
+        inputs.site_modules(gate.site_modules(), &mut Vec::new()).map_err(DirectoryError::NoInput)?;
+
         let output = OutputDir::new(config.output.clone());
         let rules = RuleCache::new(config.lab);
         let state = State::new(gate, ledger);
@@ -210,9 +214,13 @@ impl DirectoryController {
         self.output.scan();
         self.inputs.update_rules(&mut self.rules, &self.state.gate, &mut problems).map_err(DirectoryError::NoInput)?;
 
+        let site =
+            self.inputs.site_modules(self.state.gate.site_modules(), &mut problems).map_err(DirectoryError::NoInput)?;
+
         let inputs = Inputs {
             proposal: self.rules.proposal(),
             table: &table,
+            site: &site,
             nodes: &self.config.nodes,
             approvals,
             stored: &self.output.stored,

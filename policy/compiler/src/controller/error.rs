@@ -25,7 +25,7 @@ pub enum DirectoryError {
          and adopt them:\nrun this command with --once and without --approvers and --approvals", .0.display(), .1
     )]
     NoState(PathBuf, String),
-    /// The rules or the workload table are unusable, and there is no earlier version.
+    /// The rules, the workload table or a site module are unusable, and there is no earlier version.
     #[error("{0}")]
     NoInput(Report),
 }

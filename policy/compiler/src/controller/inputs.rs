@@ -13,10 +13,12 @@ use nova_bundle::VerifyKeys;
 use nova_daemon::file_watch::{self, Fingerprint};
 use nova_daemon::files;
 use nova_daemon::report::{Diagnostic, Report};
+use nova_engine::data::SiteSources;
 use nova_model::yaml::MAX_FILE_BYTES;
 
 use crate::review::{Approval, Gate};
 use crate::rules::{MAX_PEM_BYTES, RuleCache};
+use crate::site::{SiteFiles, module_name};
 
 /// Time for which a rules file must be absent to count as deleted. Editors and `git checkout` remove files briefly.
 const DELETION_DELAY: Duration = Duration::from_secs(5);
@@ -27,6 +29,8 @@ pub struct InputPaths {
     pub rules: PathBuf,
     /// The workload table.
     pub workloads: PathBuf,
+    /// The site modules.
+    pub site: Vec<PathBuf>,
     /// The private key that signs bundles.
     pub key: PathBuf,
     /// The approvers' keys and the directory of approvals. `None` turns the gate off.
@@ -88,10 +92,10 @@ impl InputFiles {
     /// were any. With `is_settled`, all changes count at once.
     pub(super) fn poll(&mut self, is_settled: bool) -> bool {
         let mut has_changed = self.list_rules(is_settled);
-        let InputPaths { workloads, key, gate, .. } = &self.paths;
+        let InputPaths { workloads, site, key, gate, .. } = &self.paths;
         self.approval_files = gate.iter().flat_map(|(_, dir)| list(dir, &["json"]).unwrap_or_default()).collect();
         let pem_files = self.pem_files.borrow();
-        let paths = self.rule_files.iter().chain(&self.approval_files).chain(pem_files.iter());
+        let paths = self.rule_files.iter().chain(&self.approval_files).chain(pem_files.iter()).chain(site);
         let paths: BTreeSet<_> = paths.chain([workloads, key]).chain(gate.iter().map(|(keys, _)| keys)).collect();
         let count = self.files.len();
         self.files.retain(|path, _| paths.contains(path));
@@ -143,6 +147,43 @@ impl InputFiles {
         cache.update(&texts, unreadable, gate.forms(), &load);
         problems.extend(listing_problem);
         Ok(())
+    }
+
+    /// Returns the site modules. One that is unreadable or invalid keeps its form in `in_force`.
+    ///
+    /// # Errors
+    /// Fails if such a module has never been in force, because a bundle without it would allow too much.
+    pub(super) fn site_modules(
+        &self,
+        in_force: &SiteSources,
+        problems: &mut Vec<Diagnostic>,
+    ) -> Result<SiteSources, Report> {
+        let mut valid = SiteFiles::default();
+        let mut kept = SiteSources::new();
+        let mut names = BTreeSet::new();
+
+        for path in &self.paths.site {
+            let name = module_name(path).unwrap_or_default();
+            let is_first = names.insert(name);
+            if self.parse(path, |text| valid.add(path, text), problems).is_some() {
+                continue;
+            }
+
+            match in_force.get(name) {
+                Some(text) if is_first => _ = kept.insert(name.to_owned(), text.clone()),
+                _ => return Err(Report { problems: problems.pop().iter().map(without_fallback).collect() }),
+            }
+        }
+
+        kept.extend(valid.into_sources());
+        Ok(kept)
+    }
+
+    /// Reads the site modules at once, without waiting for them to settle.
+    pub(super) fn read_site_modules(&mut self) {
+        for path in &self.paths.site {
+            self.files.entry(path.clone()).or_default().poll(path, true);
+        }
     }
 
     /// Returns the approvers and the approvals, or `None` if the gate is off. Unusable files approve nothing.
@@ -222,6 +263,10 @@ pub(super) fn problem(path: &Path, cause: &str) -> Diagnostic {
     let message = format!("failed to load: {cause}");
     let remedy = "repair it; until then it changes nothing".to_owned();
     Diagnostic { file, line: 0, column: 0, subject: String::new(), message, remedy, code: None }
+}
+
+fn without_fallback(problem: &Diagnostic) -> Diagnostic {
+    Diagnostic { remedy: "repair it; until then no bundle is written".to_owned(), ..problem.clone() }
 }
 
 fn list(dir: &Path, extensions: &[&str]) -> io::Result<Vec<PathBuf>> {

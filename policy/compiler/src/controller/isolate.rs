@@ -80,6 +80,8 @@ fn select_tenants(data: &NodeData, is_selected: impl Fn(&str) -> bool) -> NodeDa
         peers: select(&data.peers, data.peers.keys().filter(|tenant| is_selected(tenant))),
         external_cas: data.external_cas.clone(),
         revoked_profiles: data.revoked_profiles.clone(),
+        site_module_count: data.site_module_count,
+        site_modules: data.site_modules.clone(),
         only: data.only.clone(),
     }
 }

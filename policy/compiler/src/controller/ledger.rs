@@ -159,7 +159,8 @@ impl Ledger {
         let build_if_changed = |Candidate { id, stored_inputs }: &Candidate| {
             let data = data(id);
             // The data has only string keys, so it always serializes.
-            let inputs = sha256(&[signer_digest.as_bytes(), &serde_json::to_vec(&data).unwrap_or_default()]);
+            let contents = serde_json::to_vec(&(&data, &data.site_modules)).unwrap_or_default();
+            let inputs = sha256(&[signer_digest.as_bytes(), &contents]);
             if stored_inputs.as_ref() == Some(&inputs) { None } else { Some((inputs, build(&data, &options))) }
         };
 

@@ -34,7 +34,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use nova_daemon::report::Diagnostic;
-use nova_engine::data::NodeData;
+use nova_engine::data::{NodeData, SiteSources};
 use nova_model::{Table, TenantSettings};
 
 pub use self::directory::{DirectoryConfig, DirectoryController, Outcome, STATUS_FILE};
@@ -78,6 +78,8 @@ struct Inputs<'a> {
     proposal: &'a Proposal,
     /// The workloads and their nodes. Another allocation counts as a change.
     table: &'a Arc<Table>,
+    /// The valid site modules, and the invalid ones in their last approved form.
+    site: &'a SiteSources,
     /// See [`DirectoryConfig::nodes`]. They are the same in each reconciliation.
     nodes: &'a [NodeId],
     /// The approvals, and whether they are required.
@@ -104,11 +106,12 @@ impl State {
 
     /// Gates and compiles, and reserves a serial. `now_ms` is the Unix time in milliseconds.
     fn plan(&mut self, inputs: Inputs<'_>, now_ms: u64) -> Plan {
-        let Inputs { proposal, table, nodes, approvals, stored, signer } = inputs;
+        let Inputs { proposal, table, site, nodes, approvals, stored, signer } = inputs;
         self.table.take_if(|known| !Arc::ptr_eq(&known.table, table));
         let known = self.table.get_or_insert_with(|| KnownTable::new(table, nodes));
 
-        let review = self.gate.advance(proposal, table, approvals, &mut known.ports);
+        let previous_site = self.gate.site_modules().clone();
+        let review = self.gate.advance(proposal, table, site, approvals, &mut known.ports);
         let new_table = known.with_tenants(&review.tenants);
         let affected = self.compiled.update(&review.rules, new_table.as_deref());
         let mut status = Status::new(proposal, &review, &self.compiled);
@@ -116,7 +119,8 @@ impl State {
 
         let previous_signer = std::mem::replace(&mut self.signer_digest, signer.digest());
         let has_new_signer = previous_signer != self.signer_digest;
-        self.ledger.invalidate(|id| has_new_signer || affected.contains(id.node.as_str()));
+        let has_new_site = previous_site != *self.gate.site_modules();
+        self.ledger.invalidate(|id| has_new_signer || has_new_site || affected.contains(id.node.as_str()));
 
         let (ids, delete) = self.ledger.retain(known.wanted.clone(), stored, signer.lifetime, now_ms / 1000);
         Plan { batch: self.ledger.reserve(ids, stored, now_ms), delete, status }
@@ -131,10 +135,7 @@ impl State {
         build: impl Fn(&NodeData, EngineKind, &PublishOptions<'_>) -> BuildResult + Sync,
         mut write: impl FnMut(&BundleId, Vec<u8>) -> Result<(), DirectoryError>,
     ) -> u64 {
-        let data = |id: &BundleId| match (self.compiled.node_data(id.node.as_str()), &id.only) {
-            (data, Some(workload)) => data.restrict_to(&workload.to_string()),
-            (data, None) => data,
-        };
+        let data = |id: &BundleId| bundle_data(&self.compiled, self.gate.site_modules(), id);
         let build = |data: &NodeData, options: &PublishOptions<'_>| build(data, signer.engine, options);
         self.ledger.sign(batch, signer, data, build, |id, built| match built.map(|bundle| write(id, bundle)) {
             Ok(Ok(())) => {}
@@ -184,6 +185,16 @@ pub fn build_isolated_bundle(
     options: &PublishOptions<'_>,
 ) -> Result<(Vec<u8>, BTreeMap<String, String>), PublishError> {
     isolate::build_isolated(data, |part| build_tested_bundle(part, engine, options))
+}
+
+fn bundle_data(compiled: &Compiled, site: &SiteSources, id: &BundleId) -> NodeData {
+    let mut data = compiled.node_data(id.node.as_str());
+    data.set_site_modules(site.clone());
+
+    match &id.only {
+        Some(workload) => data.restrict_to(&workload.to_string()),
+        None => data,
+    }
 }
 
 /// Lists a bundle for each node and for each workload with a dedicated supervisor.

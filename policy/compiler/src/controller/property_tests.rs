@@ -299,8 +299,15 @@ impl Harness {
 
         let signer = &Signer { key: &self.key, key_id: "k1", lifetime: 3600, engine: EngineKind::Rego };
         let stored = &self.bundles.iter().map(|(id, file)| (id.clone(), StoredBundle::new(file))).collect();
-        let inputs =
-            Inputs { proposal: self.cache.proposal(), table: &self.table, nodes: &[], approvals, stored, signer };
+        let inputs = Inputs {
+            proposal: self.cache.proposal(),
+            table: &self.table,
+            site: &Default::default(),
+            nodes: &[],
+            approvals,
+            stored,
+            signer,
+        };
 
         let mut plan = self.state.plan(inputs, 0);
         self.state.publish(&mut plan, signer, build_data_only, |id, bundle| {

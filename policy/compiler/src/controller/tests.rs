@@ -62,6 +62,7 @@ impl Fixture {
         let inputs = Inputs {
             proposal: &propose(&self.rules),
             table: &Arc::new(nova_model::parse("table", &table).unwrap()),
+            site: &Default::default(),
             nodes: &[],
             approvals: if self.is_gated {
                 Approvals::Signed { approvals: &[], approvers, signer }
@@ -396,7 +397,13 @@ fn invalid_row_keeps_last_valid_form() {
     // Each call is a restart. It returns the bundles that changed.
     let run = |rows: &[&str]| {
         std::fs::write(path("table"), format!("trust_domain: x.example\nendpoints:\n{}", rows.concat())).unwrap();
-        let paths = InputPaths { rules: path("rules.yaml"), workloads: path("table"), key: path("key"), gate: None };
+        let paths = InputPaths {
+            rules: path("rules.yaml"),
+            workloads: path("table"),
+            key: path("key"),
+            site: Vec::new(),
+            gate: None,
+        };
 
         let config = DirectoryConfig {
             state: path("state"),

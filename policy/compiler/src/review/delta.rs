@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
+use nova_engine::data::SiteSources;
 use nova_model::TenantSettings;
 use serde::{Deserialize, Serialize};
 
@@ -25,6 +26,8 @@ pub(crate) struct GateDelta {
     ports: MapDelta<String, PortKinds>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     tenants: MapDelta<String, TenantSettings>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    site_modules: MapDelta<String, String>,
     pending: MapDelta<String, u64>,
     counter: u64,
 }
@@ -39,6 +42,8 @@ pub(crate) struct GateSnapshot {
     ports: ApprovedPorts,
     #[serde(default)]
     tenants: Tenants,
+    #[serde(default)]
+    site_modules: SiteSources,
     pending: BTreeMap<String, u64>,
 }
 
@@ -57,7 +62,8 @@ type MapDelta<K, V> = BTreeMap<K, Option<V>>;
 impl GateDelta {
     /// Compares `gate` with `base`. The latter keeps its value, but shares its equal rules with `gate` afterwards.
     pub(crate) fn new(base: &mut Gate, gate: &Gate) -> Self {
-        let Gate { id, rules, retired, definitions, revoked_profiles, ports, tenants, pending, counter } = gate;
+        let Gate { id, rules, retired, definitions, revoked_profiles, ports, tenants, site_modules, pending, counter } =
+            gate;
         Self {
             id: id.clone(),
             rules: diff_rules(&mut base.rules, rules),
@@ -66,6 +72,7 @@ impl GateDelta {
             revoked_profiles: (base.revoked_profiles != *revoked_profiles).then(|| revoked_profiles.clone()),
             ports: diff_map(&base.ports, ports),
             tenants: diff_map(&base.tenants, tenants),
+            site_modules: diff_map(&base.site_modules, site_modules),
             pending: diff_map(&base.pending, pending),
             counter: *counter,
         }
@@ -81,6 +88,7 @@ impl GateDelta {
             revoked_profiles: self.revoked_profiles.unwrap_or(base.revoked_profiles),
             ports: apply_map(base.ports, self.ports),
             tenants: apply_map(base.tenants, self.tenants),
+            site_modules: apply_map(base.site_modules, self.site_modules),
             pending: apply_map(base.pending, self.pending),
             counter: self.counter,
         })

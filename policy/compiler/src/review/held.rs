@@ -20,8 +20,8 @@ const JWS_TYPE: &str = "nova-rule-approval+jws";
 /// A change to one object that is not in force.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Held {
-    /// An [`ObjectId`](crate::rules::ObjectId), `revoked_profiles`, `port/TENANT/WORKLOAD/PORT` or
-    /// `tenant/NAME`.
+    /// An [`ObjectId`](crate::rules::ObjectId), `revoked_profiles`, `port/TENANT/WORKLOAD/PORT`,
+    /// `tenant/NAME` or `site/FILE`.
     pub object: String,
     /// A value that stays the same while the object is held and never recurs, so that an approval works only once.
     pub nonce: String,

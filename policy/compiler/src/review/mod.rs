@@ -6,9 +6,9 @@
 //!   approvals -----------------+    (approved state)   +--> Held --> Held::approve --> Approval
 //! ```
 //! The unit of review is an object: a rule, a credential declaration, an external CA, the set of revoked profiles, a
-//! tenant's settings, or the mode and protocol of a port. A held or invalid object keeps its last approved form, and
-//! all others take effect. Rules are compared with rules, so neither placement nor the existence of a workload affects
-//! the result.
+//! tenant's settings, a site module, or the mode and protocol of a port. A held or invalid object keeps its last
+//! approved form, and all others take effect. Rules are compared with rules, so neither placement nor the existence of
+//! a workload affects the result.
 //!
 //! The gate does no I/O and reads no clock. The caller persists it.
 
@@ -26,6 +26,7 @@ mod precedence;
 mod revocation;
 mod risk;
 mod scope;
+mod site;
 mod tenants;
 mod transition;
 mod widening;
@@ -33,6 +34,7 @@ mod widening;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
+use nova_engine::data::SiteSources;
 use nova_model::{Table, TenantSettings};
 use nova_proto::ids::PortName;
 use serde::{Deserialize, Serialize};
@@ -67,6 +69,8 @@ pub struct Gate {
     ports: ports::ApprovedPorts,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     tenants: tenants::Tenants,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    site_modules: SiteSources,
     /// The value of `counter` when each held object was first held.
     pending: BTreeMap<String, u64>,
     counter: u64,
@@ -115,6 +119,7 @@ impl Gate {
             revoked_profiles: BTreeSet::new(),
             ports: BTreeMap::new(),
             tenants: BTreeMap::new(),
+            site_modules: SiteSources::new(),
             pending: BTreeMap::new(),
             counter: 0,
         }
@@ -123,6 +128,11 @@ impl Gate {
     /// Returns the form in force of each rule, credential and CA.
     pub fn approved(&self) -> Approved<'_> {
         self.forms().collect()
+    }
+
+    /// Returns the site modules in force.
+    pub fn site_modules(&self) -> &SiteSources {
+        &self.site_modules
     }
 
     /// Returns the entries of [`Self::approved`], unsorted.
@@ -171,8 +181,19 @@ impl Gate {
 
     /// Puts the harmless and the approved changes of `proposal` in force. Repeating a review changes nothing.
     pub fn review(&mut self, proposal: &Proposal, table: &Table, approvals: Approvals<'_>) -> Review {
+        self.review_with_site(proposal, table, &SiteSources::new(), approvals)
+    }
+
+    /// Reviews like [`Self::review`], for a driver that also takes site modules. Those in `site` must be valid.
+    pub fn review_with_site(
+        &mut self,
+        proposal: &Proposal,
+        table: &Table,
+        site: &SiteSources,
+        approvals: Approvals<'_>,
+    ) -> Review {
         let initial = self.clone();
-        let review = self.advance(proposal, table, approvals, &mut SettledPorts::default());
+        let review = self.advance(proposal, table, site, approvals, &mut SettledPorts::default());
         Review { changed: *self != initial, ..review }
     }
 
@@ -181,6 +202,7 @@ impl Gate {
         &mut self,
         proposal: &Proposal,
         table: &Table,
+        site: &SiteSources,
         approvals: Approvals<'_>,
         settled: &mut SettledPorts,
     ) -> Review {
@@ -196,6 +218,7 @@ impl Gate {
             rules.revoked_profiles.clone_from(&self.revoked_profiles);
             held.extend(ports::step(&mut self.ports, &self.rules, &mut rules.rules, table, &accepted, settled));
             held.extend(tenants::step(&mut self.tenants, &table.tenants, &accepted));
+            held.extend(site::step(&mut self.site_modules, site, &accepted));
 
             held.sort_by(|left, right| left.object.cmp(&right.object));
             self.assign_nonces(&mut held);

@@ -48,6 +48,8 @@ pub enum RiskKind {
     NewAuditPair,
     /// A tenant's ceiling was removed, or forbids less.
     CeilingLifted,
+    /// A site module was changed or removed.
+    SiteModuleChanged,
     /// A port's new number, mode or protocol widens a rule.
     PortChanged,
     /// A CA's certificates or a destination's CA changed.

@@ -30,13 +30,13 @@ fn load(rules: &[&str]) -> Policy {
     policy
 }
 
-/// Evaluates `input`, and asserts that the engine and `explain` agree.
+/// Evaluates `input`, and asserts that the engine and the reference evaluator agree.
 fn decide(policy: &Policy, input: &Input) -> Decision {
     let decision = Evaluator::new().decide(policy, input);
     let text = serde_json::to_string(input).unwrap();
     assert_eq!(serde_json::from_str::<Input>(&text).unwrap(), *input, "{text}");
     let explained = explain(policy, input);
-    assert_eq!(explained.decision, decision, "{explained}");
+    assert_eq!(nova_engine::reference::decide(policy.data(), input), decision, "{explained}");
     decision
 }
 
@@ -324,7 +324,7 @@ fn matches_every_reading_of_ambiguous_path() {
     ] {
         let input = get(host, target);
         assert_eq!(decide(&policy, &input).reason, expected, "{input:?}");
-        assert_eq!(explain(&policy, &input).decision.reason, expected, "{input:?}");
+        assert_eq!(nova_engine::reference::decide(policy.data(), &input).reason, expected, "{input:?}");
     }
 
     let hint = explain(&policy, &get("closed.test", "/a//%253A")).hint;

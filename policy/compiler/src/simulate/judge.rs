@@ -5,6 +5,7 @@ use nova_engine::data::NodeData;
 use nova_engine::decision::{Decision, DecisionReason};
 use nova_engine::input::{Input, LOCAL_CA, McpMessage};
 use nova_engine::reference;
+use nova_engine::site::SitePolicy;
 use nova_model::DEV_TRUST_DOMAIN;
 use serde::Serialize;
 
@@ -53,9 +54,10 @@ pub(super) struct Comparison {
     pub(super) proposed: Decision,
 }
 
-/// Decides a recorded call with `data`, the proposed rules compiled for all workloads.
-pub(super) fn compare(data: &NodeData, record: &NetworkRecord) -> Result<Comparison, Unjudged> {
-    let (mut input, was_allowed) = recorded_decision(record)?;
+/// Decides a recorded call with `data`, the proposed rules compiled for all workloads, and then with `site`.
+pub(super) fn compare(data: &NodeData, site: &mut SitePolicy, record: &NetworkRecord) -> Result<Comparison, Unjudged> {
+    let (recorded, was_allowed) = recorded_decision(record)?;
+    let mut input = recorded.clone();
     if !data.workloads.contains_key(input.workload()) {
         return Err(Unjudged::UnknownWorkload);
     }
@@ -83,6 +85,9 @@ pub(super) fn compare(data: &NodeData, record: &NetworkRecord) -> Result<Compari
         return Err(Unjudged::UnseenPort);
     }
 
+    // Site modules see the peer in its real trust domain.
+    let seen = if input.direction() == Direction::Ingress { &recorded } else { &input };
+    let proposed = site.narrow(data, seen, proposed);
     Ok(Comparison { input, was_allowed, proposed })
 }
 
@@ -98,7 +103,7 @@ fn recorded_decision(record: &NetworkRecord) -> Result<(Input, bool), Unjudged> 
     Ok(match (input.phase(), record.reason.known()) {
         // The app sent TLS into a tunnel that had been denied as an opaque stream.
         (Phase::Connect, Some(Reason::NeedsOpaqueGrant | Reason::AppTlsToWorkload)) => (input.opaque(), false),
-        (Phase::Connect, _) => (input, record.reason != Reason::NoGrant),
+        (Phase::Connect, reason) => (input, !matches!(reason, Some(Reason::NoGrant | Reason::SiteDenied))),
         _ => (input, !record.rule.is_empty()),
     })
 }

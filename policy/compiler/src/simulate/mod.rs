@@ -13,6 +13,7 @@ use nova_daemon::report::Report;
 use nova_daemon::terminal::escape;
 use nova_engine::data::NodeData;
 use nova_engine::input::Input;
+use nova_engine::site::SitePolicy;
 use nova_model::Table;
 use serde::{Serialize, Serializer};
 
@@ -32,6 +33,7 @@ const MAX_OPEN_STREAMS: usize = 1 << 20;
 /// A replay in progress.
 pub struct Simulation {
     policy: NodeData,
+    site: SitePolicy,
     /// Hashed IDs of the streams whose `open` record has been counted.
     open_streams: HashSet<u64>,
     hasher: RandomState,
@@ -93,15 +95,20 @@ pub struct Tally {
 
 impl Simulation {
     /// Compiles `rules` for all workloads, wherever they run. Also returns the mismatches between rules and workloads.
-    pub fn new(rules: &RuleSet, mut table: Table) -> (Self, Report) {
+    pub fn new(rules: &RuleSet, mut table: Table, site: SitePolicy) -> (Self, Report) {
         for row in &mut table.endpoints {
             row.node = None;
         }
 
         let compiled = Compiled::new(rules, &table);
         let policy = compiled.node_data("");
-        let simulation =
-            Self { policy, open_streams: HashSet::new(), hasher: RandomState::new(), outcome: Outcome::default() };
+        let simulation = Self {
+            policy,
+            site,
+            open_streams: HashSet::new(),
+            hasher: RandomState::new(),
+            outcome: Outcome::default(),
+        };
         (simulation, compiled.report())
     }
 
@@ -143,7 +150,7 @@ impl Simulation {
     }
 
     fn judge(&mut self, record: &NetworkRecord) {
-        let Comparison { input, was_allowed, proposed } = match judge::compare(&self.policy, record) {
+        let Comparison { input, was_allowed, proposed } = match judge::compare(&self.policy, &mut self.site, record) {
             Ok(comparison) => comparison,
             Err(cause) => return self.skip(cause, record, 1),
         };

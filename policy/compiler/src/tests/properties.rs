@@ -290,7 +290,7 @@ proptest! {
                 let input = with_extra(input, step / 7);
                 let explained = explain(&policy, &input);
                 let decided = evaluator.decide(&policy, &input);
-                prop_assert_eq!(&explained.decision, &decided, "{:?}\n{}", input, text);
+                prop_assert_eq!(&reference::decide(policy.data(), &input), &decided, "{:?}\n{}", input, text);
                 if input.path().is_some() && decided.reason != DecisionReason::NoGrant {
                     let in_one_stage = evaluator.evaluate_raw(&policy, &serde_json::json!(input));
                     prop_assert_eq!(in_one_stage, Some(serde_json::json!(decided)), "{:?}\n{}", input, text);

@@ -2,6 +2,7 @@
 
 mod fixture;
 mod nginx;
+mod site;
 
 use std::fs;
 use std::io::{Read, Write};

@@ -145,7 +145,11 @@ fn opa_agrees_with_explanations() {
             let Ok(input) = serde_json::from_value::<Input>(case.input.clone()) else { continue };
             let explanation = explain(&policies.rego, &input);
             let context = format!("{}/{}\n{explanation}", suite.name, case.name);
-            assert_eq!(explanation.decision, opa.1.decide(&opa.0, &input), "{context}");
+            assert_eq!(
+                nova_engine::reference::decide(policies.rego.data(), &input),
+                opa.1.decide(&opa.0, &input),
+                "{context}"
+            );
 
             let input_json = serde_json::to_value(&input).unwrap();
             let candidates = rules_at(&server, "candidates", &input_json);

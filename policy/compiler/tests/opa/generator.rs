@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use nova_engine::decision::Decision;
 use nova_engine::engine::Evaluator;
-use nova_engine::explain::explain;
 use nova_engine::input::Input;
+use nova_engine::reference;
 
 use super::fixtures::{REGO, TestPolicies, compile_node_data};
 use super::process;
@@ -60,7 +60,7 @@ fn compare(mut other: impl FnMut(&TestPolicies, &[Input]) -> Vec<Decision>, seed
         let mut wasm = Evaluator::new();
         for (input, other) in batch.iter().zip(other(&policies, &batch)) {
             let context = || format!("{}\n{rules}", serde_json::to_string(input).unwrap_or_default());
-            let reference = explain(&policies.rego, input).decision;
+            let reference = reference::decide(policies.rego.data(), input);
             assert_eq!(rego.decide(&policies.rego, input), reference, "regorus differs: {}", context());
             assert_eq!(wasm.decide(&policies.wasm, input), reference, "opa-wasm differs: {}", context());
             assert_eq!(other, reference, "the additional engine differs: {}", context());
@@ -78,7 +78,7 @@ fn compare(mut other: impl FnMut(&TestPolicies, &[Input]) -> Vec<Decision>, seed
 #[test]
 fn engines_agree_on_random_inputs() {
     let reference = |policies: &TestPolicies, batch: &[Input]| {
-        batch.iter().map(|input| explain(&policies.wasm, input).decision).collect::<Vec<_>>()
+        batch.iter().map(|input| reference::decide(policies.wasm.data(), input)).collect::<Vec<_>>()
     };
     compare(reference, 0x6e6f_7661);
 }

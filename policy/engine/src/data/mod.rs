@@ -12,6 +12,7 @@ mod target;
 mod tenant;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroUsize;
 
 use nova_proto::ids::SpiffeId;
 use serde::{Deserialize, Serialize};
@@ -34,6 +35,9 @@ use nova_model::protocol::{Mode, Protocol};
 pub const SCHEMA: u32 = 2;
 /// A feature that no supervisor has. A rule that needs it grants nothing, but keeps its pair out of audit mode.
 pub const DISABLED: &str = "disabled";
+
+/// The Rego source of each [site module](crate::site), by file name.
+pub type SiteSources = BTreeMap<String, String>;
 
 /// The `data.nova` document.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,6 +74,13 @@ pub struct NodeData {
     /// Hex SHA-256 digests of revoked syscall profiles.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub revoked_profiles: BTreeSet<String>,
+    /// The number of site modules. A node rejects a bundle that has fewer, and so does a release that predates them,
+    /// because it does not know this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub site_module_count: Option<NonZeroUsize>,
+    /// The site modules, which a bundle stores as files. Change them with [`NodeData::set_site_modules`].
+    #[serde(skip)]
+    pub site_modules: SiteSources,
     /// The workload that this data is restricted to, for a dedicated supervisor, or `None` for the whole node.
     ///
     /// Stored in the bundle manifest.
@@ -78,6 +89,12 @@ pub struct NodeData {
 }
 
 impl NodeData {
+    /// Replaces the site modules.
+    pub fn set_site_modules(&mut self, modules: SiteSources) {
+        self.site_module_count = NonZeroUsize::new(modules.len());
+        self.site_modules = modules;
+    }
+
     /// Returns the credentials that a workload's rules reference, by name.
     pub fn credentials_of(&self, workload: &str) -> BTreeMap<&str, &CredentialEntry> {
         let tables = self.subjects(workload).filter_map(|subject| self.egress.get(subject));
@@ -98,7 +115,7 @@ impl NodeData {
         #[rustfmt::skip]
         let Self {
             egress, ingress, targets, workloads, pods, tenants, peers, external_cas, credentials, revoked_profiles,
-            schema: _, node: _, trust_domain: _, only: _,
+            schema: _, node: _, trust_domain: _, only: _, site_module_count: _, site_modules: _,
         } = part;
 
         self.egress.extend(egress);

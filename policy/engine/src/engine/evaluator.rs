@@ -4,6 +4,7 @@ use super::{EngineInstance, Policy};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::Input;
 use crate::reference;
+use crate::site::SitePolicy;
 
 /// Evaluates policy on one thread, caching an engine instance for the most recently used policy.
 #[derive(Default)]
@@ -14,6 +15,7 @@ pub struct Evaluator {
 struct CachedInstance {
     policy: Policy,
     instance: Box<dyn EngineInstance>,
+    site: SitePolicy,
 }
 
 impl Evaluator {
@@ -22,15 +24,24 @@ impl Evaluator {
         Self::default()
     }
 
-    /// Evaluates `input`. An engine failure or invalid result is a denial with [`DecisionReason::EngineError`].
+    /// Evaluates `input` with the bundle's policy and then its site modules. A failure or an invalid result is a denial
+    /// with [`DecisionReason::EngineError`].
     pub fn decide(&mut self, policy: &Policy, input: &Input) -> Decision {
-        // The bundle's Rego expects `tenant/name`, which a hand-written input may shorten to the name.
-        let key = policy.data().find(input.subject()).map(|(key, _)| key).filter(|key| *key != input.subject());
-        let rekeyed = key.map(|key| input.clone().with_workload(key));
-        let result = self.run(policy, |instance| instance.decide(rekeyed.as_ref().unwrap_or(input)));
-        let decision = result.and_then(Decision::validate_engine_output);
-        let decision = decision.unwrap_or_else(|| Decision::deny(DecisionReason::EngineError));
-        reference::enforce_condition_denials(decision, policy.data(), input)
+        let rekeyed = with_full_name(policy, input);
+        let input = rekeyed.as_ref().unwrap_or(input);
+        let decision = self.run_engine(policy, input);
+
+        match &mut self.cached {
+            Some(cached) => cached.site.narrow(policy.data(), input, decision),
+            // The engine has failed, so this is a denial.
+            None => decision,
+        }
+    }
+
+    /// Evaluates `input` without the site modules, which the test vectors do not cover.
+    pub(super) fn decide_by_engine(&mut self, policy: &Policy, input: &Input) -> Decision {
+        let rekeyed = with_full_name(policy, input);
+        self.run_engine(policy, rekeyed.as_ref().unwrap_or(input))
     }
 
     /// Evaluates arbitrary JSON and returns the raw result, or `None` on failure. Used to compare engines.
@@ -40,15 +51,26 @@ impl Evaluator {
 
     /// Returns the cached instance to its policy's pool.
     pub(super) fn release_instance(&mut self) {
-        if let Some(CachedInstance { policy, instance }) = self.cached.take() {
+        if let Some(CachedInstance { policy, instance, .. }) = self.cached.take() {
             policy.release_instance(instance);
         }
+    }
+
+    fn run_engine(&mut self, policy: &Policy, input: &Input) -> Decision {
+        let result = self.run(policy, |instance| instance.decide(input));
+        let decision = result.and_then(Decision::validate_engine_output);
+        let decision = decision.unwrap_or_else(|| Decision::deny(DecisionReason::EngineError));
+        reference::enforce_condition_denials(decision, policy.data(), input)
     }
 
     fn run<T>(&mut self, policy: &Policy, evaluate: impl FnOnce(&mut dyn EngineInstance) -> Option<T>) -> Option<T> {
         let mut cached = match self.cached.take() {
             Some(cached) if cached.policy.ptr_eq(policy) => cached,
-            _ => CachedInstance { instance: policy.acquire_instance()?, policy: policy.clone() },
+            _ => CachedInstance {
+                instance: policy.acquire_instance()?,
+                policy: policy.clone(),
+                site: policy.loaded.site.clone(),
+            },
         };
 
         // On failure the instance is dropped, because its state can no longer be trusted.
@@ -56,4 +78,10 @@ impl Evaluator {
         self.cached = Some(cached);
         Some(result)
     }
+}
+
+/// Rego expects `tenant/name`, which a hand-written input may shorten to the name. Returns `None` if nothing changes.
+fn with_full_name(policy: &Policy, input: &Input) -> Option<Input> {
+    let (key, _) = policy.data().find(input.subject())?;
+    (key != input.subject()).then(|| input.clone().with_workload(key))
 }

@@ -23,8 +23,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 pub use evaluator::Evaluator;
 use nova_bundle::VerifiedBundle;
-use nova_model::DEV_TRUST_DOMAIN;
 use nova_model::host::Host;
+use nova_model::{DEV_TRUST_DOMAIN, WorkloadRef};
 pub use rego::RegoEngine;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -33,6 +33,8 @@ use crate::REGO;
 use crate::data::{EgressTarget, NodeData, SCHEMA};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::Input;
+use crate::modules::{self, RefusedFunctionError};
+use crate::site::{SiteModuleError, SitePolicy};
 
 /// Time limit for one decision, after which it is denied.
 ///
@@ -90,19 +92,21 @@ struct LoadedBundle {
     data: NodeData,
     external_cas: BTreeMap<String, CaCertificates>,
     vectors: Vec<TestVector>,
+    site: SitePolicy,
+    has_custom_rego: bool,
 }
 
 /// An error loading or self-testing a verified bundle.
 #[derive(Debug, Error)]
 pub enum LoadError {
     /// The manifest lacks a required metadata field.
-    #[error("the manifest has no metadata.{0}")]
+    #[error("the manifest has no metadata.{0}; add it, or build the bundle with nova-policy")]
     Metadata(&'static str),
     /// `data.nova` is missing or malformed.
-    #[error("invalid data.nova: {0}")]
+    #[error("invalid data.nova: {0}; compile it with the nova-policy of this release")]
     Data(String),
     /// The data has an unsupported schema version.
-    #[error("data.nova has schema {0}, but this build supports {SCHEMA}")]
+    #[error("data.nova has schema {0}, but this build supports {SCHEMA}; use the nova-policy of this release")]
     Schema(u32),
     /// The bundle was compiled for a different trust domain.
     #[error(
@@ -118,6 +122,15 @@ pub enum LoadError {
     /// The Rego or Wasm policy failed to compile.
     #[error("the policy does not compile: {0}")]
     Compile(String),
+    /// The policy calls a function that a node does not run.
+    #[error(transparent)]
+    Function(#[from] RefusedFunctionError),
+    /// A site module is invalid.
+    #[error(transparent)]
+    SiteModule(#[from] SiteModuleError),
+    /// The bundle has fewer site modules than this number, which its data declares.
+    #[error("the data was compiled with {0} site module(s), but the bundle has fewer; add their .rego files")]
+    MissingSiteModules(usize),
     /// The bundle selects the Wasm engine, which this build does not include.
     #[error(
         "the bundle needs the opa-wasm engine, which this program lacks; rebuild the program with \
@@ -125,10 +138,13 @@ pub enum LoadError {
     )]
     WasmUnsupported,
     /// The test vectors are malformed or too numerous.
-    #[error("invalid {VECTORS_FILE}: {0}")]
+    #[error("invalid {VECTORS_FILE}: {0}; build the bundle with the nova-policy of this release")]
     Vectors(String),
     /// The engine's decision differs from a test vector.
-    #[error("self-test failed: {input} evaluated to {actual}, expected {expected}")]
+    #[error(
+        "self-test failed: {input} evaluated to {actual}, expected {expected}; use the nova-policy of this release, \
+         or update {VECTORS_FILE} for your own Rego"
+    )]
     SelfTest {
         /// The input as JSON.
         input: String,
@@ -152,11 +168,13 @@ impl LoadError {
     /// Returns the code used in logs and metrics.
     pub fn reason(&self) -> &'static str {
         match self {
+            Self::Metadata("serial") => "no_serial",
             Self::Metadata(_) => "no_metadata",
             Self::Data(_) => "bad_data",
             Self::Schema(_) => "other_schema",
             Self::TrustDomain { .. } => "other_trust_domain",
-            Self::Compile(_) => "does_not_compile",
+            Self::Compile(_) | Self::Function(_) => "does_not_compile",
+            Self::SiteModule(_) | Self::MissingSiteModules(_) => "bad_site_module",
             Self::WasmUnsupported => "wasm_unsupported",
             Self::Vectors(_) => "bad_vectors",
             Self::SelfTest { .. } | Self::SelfTestEngineError { .. } => "self_test_failed",
@@ -173,6 +191,17 @@ impl Policy {
         Self::load_for_trust_domain(bundle, DEV_TRUST_DOMAIN)
     }
 
+    /// Loads a verified bundle for a node in `trust_domain`, and runs its self-test. A node activates a bundle only
+    /// after this, so publishers and `bundle verify` do the same.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Policy::load_for_trust_domain`] and [`Policy::self_test`].
+    pub fn load_tested(bundle: VerifiedBundle, trust_domain: &str) -> Result<Self, LoadError> {
+        let loaded = Self::load_for_trust_domain(bundle, trust_domain)?;
+        loaded.self_test()?;
+        Ok(loaded)
+    }
+
     /// Loads a bundle like [`Policy::load`], for a node in `trust_domain`.
     ///
     /// A bundle compiled without an explicit trust domain adopts the node's.
@@ -184,7 +213,7 @@ impl Policy {
         let expires = bundle.expires().ok_or(LoadError::Metadata("expires"))?;
 
         let text = substitute_trust_domain(bundle.take_data().to_canonical(), trust_domain);
-        let data = read_data(&text)?;
+        let mut data = read_data(&text)?;
         if trust_domain != DEV_TRUST_DOMAIN && data.trust_domain != trust_domain {
             return Err(LoadError::TrustDomain { bundle: data.trust_domain, node: trust_domain.to_owned() });
         }
@@ -192,17 +221,23 @@ impl Policy {
         let external_cas = decode_cas(&data)?;
         let vectors = read_vectors(&bundle, trust_domain)?;
 
+        let mut modules = bundle.modules().to_vec();
+        let has_custom_rego = !modules::is_built_in(&modules);
+        data.site_modules = modules::take_site_modules(&mut modules);
+        let site = load_site_modules(&data)?;
+
         let engine: Box<dyn Engine> = match bundle.files().get(WASM_FILE) {
             #[cfg(feature = "wasm")]
             Some(wasm) => Box::new(wasm::WasmEngine::new(wasm, bundle.manifest(), text)?),
             #[cfg(not(feature = "wasm"))]
             Some(_) => return Err(LoadError::WasmUnsupported),
-            None => Box::new(rego::RegoEngine::new(bundle.modules(), &text)?),
+            None => Box::new(rego::RegoEngine::new(&modules, &text)?),
         };
 
         let sha256 = bundle.sha256().to_owned();
         let revision = bundle.manifest().revision.clone();
-        let loaded = LoadedBundle { revision, serial, expires, sha256, data, external_cas, vectors };
+        let loaded =
+            LoadedBundle { revision, serial, expires, sha256, data, external_cas, vectors, site, has_custom_rego };
         let policy = Self { loaded: Arc::new(loaded), pool: Arc::new(InstancePool::new(engine)) };
 
         // Detect an engine that cannot start now, rather than on the first request.
@@ -223,6 +258,8 @@ impl Policy {
             expires: 0,
             sha256: String::new(),
             external_cas: decode_cas(&data)?,
+            site: load_site_modules(&data)?,
+            has_custom_rego: !data.site_modules.is_empty(),
             data,
             vectors,
         };
@@ -270,7 +307,7 @@ impl Policy {
     pub fn self_test(&self) -> Result<usize, LoadError> {
         let mut evaluator = Evaluator::new();
         for vector in &self.loaded.vectors {
-            let actual = evaluator.decide(self, &vector.input);
+            let actual = evaluator.decide_by_engine(self, &vector.input);
             if actual != vector.want {
                 let input = serde_json::to_string(&vector.input).unwrap_or_default();
                 if actual.reason == DecisionReason::EngineError {
@@ -284,6 +321,19 @@ impl Policy {
 
         evaluator.release_instance();
         Ok(self.loaded.vectors.len())
+    }
+
+    /// Returns the node's decision for `input`, for an explanation.
+    pub(crate) fn preview(&self, input: &Input) -> Decision {
+        let mut evaluator = Evaluator::new();
+        let decision = evaluator.decide(self, input);
+        evaluator.release_instance();
+        decision
+    }
+
+    /// Returns whether the bundle has other Rego than [`REGO`], so that its rules alone do not predict a decision.
+    pub(crate) fn has_custom_rego(&self) -> bool {
+        self.loaded.has_custom_rego
     }
 
     /// Returns the bundle revision, for logs and audit records.
@@ -345,18 +395,6 @@ impl Policy {
         targets.filter(move |(_, target)| !target.is_udp() && target.covers(host, port))
     }
 
-    /// Translates an input recorded by a node into this bundle's trust domain.
-    ///
-    /// A bundle compiled without a trust domain uses a placeholder, which is substituted only when a node loads it.
-    pub fn to_bundle_domain(&self, input: &Input) -> Input {
-        let input = input.clone();
-        if self.loaded.data.trust_domain == DEV_TRUST_DOMAIN {
-            input.with_trust_domain(DEV_TRUST_DOMAIN)
-        } else {
-            input
-        }
-    }
-
     /// Returns a handle whose strong count is positive while any clone of this policy is in memory.
     pub fn downgrade(&self) -> Weak<dyn Send + Sync> {
         Arc::<LoadedBundle>::downgrade(&self.loaded)
@@ -381,6 +419,13 @@ impl std::fmt::Debug for Policy {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Policy").field("revision", &self.revision()).field("serial", &self.serial()).finish()
     }
+}
+
+/// Returns the workload that `bundle` is restricted to, unless a supervisor that is `dedicated` like this may load it.
+pub fn restricted_to_other<'b>(bundle: &'b VerifiedBundle, dedicated: Option<&WorkloadRef>) -> Option<&'b str> {
+    let only = bundle.manifest().only()?;
+    let is_for_this_supervisor = dedicated.zip(only.parse().ok()).is_some_and(|(own, only)| own.overlaps(&only));
+    (!is_for_this_supervisor).then_some(only)
 }
 
 #[derive(Serialize, Deserialize)]
@@ -408,6 +453,15 @@ fn read_data(text: &str) -> Result<NodeData, LoadError> {
 
     // Cloning drops spare capacity: most rule lists have one entry, but are deserialized with room for four.
     parsed.map(|root| root.nova.clone()).map_err(to_error)
+}
+
+fn load_site_modules(data: &NodeData) -> Result<SitePolicy, LoadError> {
+    let declared = data.site_module_count.map_or(0, usize::from);
+    if data.site_modules.len() < declared {
+        return Err(LoadError::MissingSiteModules(declared));
+    }
+
+    Ok(SitePolicy::new(&data.site_modules)?)
 }
 
 fn decode_cas(data: &NodeData) -> Result<BTreeMap<String, CaCertificates>, LoadError> {

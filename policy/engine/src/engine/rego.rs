@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 
 use nova_audit::{Direction, Phase};
 use regorus::Value;
-use regorus::languages::rego::compiler::Compiler;
+use regorus::languages::rego::compiler::{Compiler, CompilerError};
 use regorus::rvm::program::Program;
 use regorus::rvm::vm::RegoVM;
 use regorus::utils::limits::ExecutionTimerConfig;
@@ -19,7 +19,7 @@ use regorus::utils::limits::ExecutionTimerConfig;
 use super::{EVALUATION_TIMEOUT, Engine, EngineInstance, LoadError};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::Input;
-use crate::modules::is_built_in;
+use crate::modules::{RefusedFunctionError, is_built_in, is_impure};
 
 const ENTRY_POINTS: [&str; 5] = [
     "data.nova.authz.decision",
@@ -129,7 +129,18 @@ fn compile(modules: &[(String, String)]) -> Result<Program, LoadError> {
 
     // Only the built-in policy is known to keep `pair` independent of the request.
     let entry_points = if is_built_in(modules) { &ENTRY_POINTS[..] } else { &ENTRY_POINTS[..=DECISION] };
-    let program = Compiler::compile_from_policy(&compiled, entry_points).map_err(|error| fail(&error))?;
+    let program = Compiler::compile_from_policy(&compiled, entry_points).map_err(|error| match error.error {
+        CompilerError::UnknownFunction { name } => RefusedFunctionError { name }.into(),
+        // The compiler accepts `print`, and then fails to link it.
+        CompilerError::General { message } if message.ends_with("function: print") => {
+            RefusedFunctionError { name: "print".to_owned() }.into()
+        }
+        _ => fail(&error),
+    })?;
+    if let Some(impure) = program.builtin_info_table.iter().find(|builtin| is_impure(&builtin.name)) {
+        return Err(RefusedFunctionError { name: impure.name.clone() }.into());
+    }
+
     let mut program = Arc::unwrap_or_clone(program);
 
     // The VM clones a rule's metadata on every call. Empty the parts that it does not need, so that they do not allocate.
@@ -369,6 +380,7 @@ impl InternedStrings {
             rule_id: text(&self.rule_id)?,
             credential: text(&self.credential)?,
             reason: DecisionReason::from_engine(&text(&self.reason)?)?,
+            site_message: None,
         })
     }
 }

@@ -1,7 +1,7 @@
 //! Predicts whether a recorded call would succeed now. The policy's verdict is not enough, because later stages also
 //! reject calls: TLS handling, the SSRF guard, credential injection and the upstream itself.
 
-use nova_audit::{Code, DetailCode, NetworkRecord, Reason, Verdict};
+use nova_audit::{Code, DetailCode, Direction, NetworkRecord, Phase, Reason, Verdict};
 use serde::Serialize;
 
 use super::hints::{TLS_HINT, intercepts, is_http_port, targets};
@@ -58,14 +58,19 @@ impl Obstacle {
 pub fn forecast(policy: &Policy, input: &Input, record: &NetworkRecord) -> Forecast {
     let explanation = super::explain(policy, input);
     let decision = &explanation.decision;
+    let is_tunnel = input.direction() == Direction::Egress && input.phase() == Phase::Opaque;
     let obstacle = match decision.reason {
-        DecisionReason::NeedsOpaqueGrant => match tunnel_obstacle(policy, input) {
+        DecisionReason::NeedsOpaqueGrant if is_tunnel => match tunnel_obstacle(policy, input) {
             denial @ Some(Obstacle { verdict: ForecastVerdict::Deny, .. }) => denial,
             other => recorded_obstacle(policy, input, decision, record).or(other),
         },
         DecisionReason::NeedsMcpMessage => recorded_obstacle(policy, input, decision, record)
             .or_else(|| Some(Obstacle::unknown(Reason::Connect, "each MCP message is decided separately".to_owned()))),
         reason if !decision.allow => Some(Obstacle::deny(Reason::from(reason), explanation.hint.clone())),
+        _ if lacks_target(policy, input, decision) => {
+            let hint = "the bundle's Rego allows the call, but its rule_id names no rule for this destination";
+            Some(Obstacle::deny(Reason::NoGrant, hint.to_owned()))
+        }
         _ => tls_obstacle(policy, input, record).or_else(|| recorded_obstacle(policy, input, decision, record)),
     };
 
@@ -82,8 +87,19 @@ pub fn forecast(policy: &Policy, input: &Input, record: &NetworkRecord) -> Forec
     }
 }
 
+/// Returns whether the supervisor cannot dial for an allowed call, because it takes the destination from a rule.
+fn lacks_target(policy: &Policy, input: &Input, decision: &Decision) -> bool {
+    let dials = input.dest_port().is_some() && input.phase() != Phase::Connect;
+    policy.has_custom_rego() && dials && transport::dial_target(policy.data(), input, decision).is_none()
+}
+
 /// Judges a tunnel to a destination that has only rules with an `http` block. The supervisor opens it and inspects it.
 fn tunnel_obstacle(policy: &Policy, input: &Input) -> Option<Obstacle> {
+    let connect = super::explain(policy, &input.connect());
+    if !connect.decision.allow {
+        return Some(Obstacle::deny(Reason::from(connect.decision.reason), connect.hint));
+    }
+
     let is_https = |target: &EgressTarget| matches!(target, EgressTarget::External { tls: UpstreamTls::Originate, .. });
     if targets(policy, input).any(is_https) && !intercepts(policy, input) {
         return Some(Obstacle::deny(Reason::NeedsOpaqueGrant, TLS_HINT.to_owned()));
@@ -94,7 +110,7 @@ fn tunnel_obstacle(policy: &Policy, input: &Input) -> Option<Obstacle> {
         .iter()
         .any(|rule| rule.mcp.is_none() && rule.methods.contains_key("*") && rule.prefix.iter().any(|path| path == "/"));
     let hint = "the connection is accepted, and each HTTP request in it is decided separately";
-    (!allows_all).then(|| Obstacle::unknown(Reason::Connect, hint.to_owned()))
+    (!allows_all || policy.has_custom_rego()).then(|| Obstacle::unknown(Reason::Connect, hint.to_owned()))
 }
 
 /// Checks that the policy accepts the app's TLS, if the app used it.
@@ -104,8 +120,12 @@ fn tls_obstacle(policy: &Policy, input: &Input, record: &NetworkRecord) -> Optio
         return None;
     }
 
-    let opaque = input.opaque();
-    let is_opaque = reference::decide(policy.data(), &opaque).allow;
+    let opaque = super::explain(policy, &input.opaque());
+    if opaque.decision.site_message.is_some() {
+        return Some(Obstacle::deny(Reason::from(opaque.decision.reason), opaque.hint));
+    }
+
+    let is_opaque = opaque.decision.allow;
     if intercepts(policy, input) {
         return if was_refused && !is_opaque { tunnel_obstacle(policy, input) } else { None };
     }

@@ -14,7 +14,7 @@ use self::lookups::RuleLookups;
 pub use crate::condition::Check;
 use crate::condition::{self, ConditionScope};
 use crate::data::{DISABLED, NodeData, bare_name};
-use crate::decision::Decision;
+use crate::decision::{Decision, DecisionReason};
 use crate::engine::Policy;
 use crate::input::Input;
 use crate::path::Ambiguity;
@@ -32,7 +32,7 @@ pub struct Explanation {
     pub revision: String,
     /// Serial number of the bundle used.
     pub serial: u64,
-    /// Decision of the reference evaluator.
+    /// The decision of the bundle's engine and site modules.
     pub decision: Decision,
     /// The workload's rules, candidates first, then by rank.
     pub rules: Vec<RuleEvaluation>,
@@ -59,20 +59,24 @@ pub struct RuleEvaluation {
     rank: u32,
 }
 
-/// Explains the decision for `input`, using the reference evaluator instead of the engine.
+/// Explains the decision for `input`. The engine makes it, and the reference evaluator supplies the checks.
 pub fn explain(policy: &Policy, input: &Input) -> Explanation {
     let data = policy.data();
     let candidates = reference::candidates(data, input);
-    let decision = reference::decide(data, input);
+    let decision = policy.preview(input);
     let mut rules: Vec<RuleEvaluation> =
         lookups::collect(data, input).values().map(|lookups| evaluate_rule(lookups, input)).collect();
     rules.sort_by_key(|rule| (!rule.candidate, rule.rank));
     let omitted = rules.len().saturating_sub(MAX_RULES);
     rules.truncate(MAX_RULES);
-    let remedy =
-        (!decision.allow).then(|| missing_feature_hint(&rules).unwrap_or_else(|| denial_hint(data, input, &decision)));
-    let hints: Vec<_> = remedy.into_iter().chain(hints::caveats(policy, input, &candidates, &decision)).collect();
-    let hint = hints.join("; ");
+
+    let hint = rego_hint(data, input, &decision).unwrap_or_else(|| {
+        let remedy = (!decision.allow)
+            .then(|| missing_feature_hint(&rules).unwrap_or_else(|| denial_hint(data, input, &decision)));
+        let hints: Vec<_> = remedy.into_iter().chain(hints::caveats(policy, input, &candidates, &decision)).collect();
+        hints.join("; ")
+    });
+
     let revision = policy.revision().to_owned();
     let serial = policy.serial();
     Explanation { input: input.clone(), revision, serial, decision, rules, omitted, hint }
@@ -144,6 +148,25 @@ fn evaluate_rule(lookups: &RuleLookups<'_>, input: &Input) -> RuleEvaluation {
     checks.extend(condition::checks(ConditionScope::Supervisor, rule, input));
     let matches = checks.iter().all(|check| check.ok);
     RuleEvaluation { rule: rule.id.clone(), candidate, matches, audit: rule.audit, tests: checks, rank: rule.rank }
+}
+
+/// Returns the cause of a decision that does not follow from the rules.
+fn rego_hint(data: &NodeData, input: &Input, decision: &Decision) -> Option<String> {
+    match (decision.reason, &decision.site_message) {
+        (DecisionReason::EngineError, Some(error)) => return Some(format!("error in the site module {error}")),
+        (DecisionReason::EngineError, None) => return Some("the bundle's Rego failed or exceeded its budget".into()),
+        (_, Some(message)) => return Some(format!("denied by the site module {message}")),
+        (_, None) => {}
+    }
+
+    let by_rules = reference::decide(data, input);
+    if by_rules == *decision {
+        return None;
+    }
+
+    let verdict = if decision.allow { "allowed" } else { "denied" };
+    let other = if by_rules.allow { "allow" } else { "deny" };
+    Some(format!("{verdict} by the bundle's Rego; the rules alone would {other} it ({})", by_rules.reason.as_str()))
 }
 
 /// Returns a hint if a rule fails only for lack of a supervisor feature, which is checked last.

@@ -425,6 +425,12 @@ impl Input {
         "mcp_tool",
     ];
 
+    /// Returns the JSON names of all fields.
+    pub fn field_names() -> impl Iterator<Item = &'static str> {
+        let others = ["direction", "phase", "dest_port", "peer_dns", "peer_pod", "can", "jwt", "readings", "carries"];
+        Self::STRING_FIELDS.into_iter().chain(others)
+    }
+
     /// Returns the string fields. See [`Input::dest_port`] and [`Input::structured_fields`] for the rest.
     pub(crate) fn string_fields(&self) -> [Option<&Arc<str>>; 16] {
         [
@@ -475,6 +481,12 @@ impl Input {
     /// Returns the name of the CA that verified the peer, which is [`LOCAL_CA`] for the node's own.
     pub fn peer_ca(&self) -> Option<&str> {
         self.0.peer_ca.as_deref()
+    }
+
+    /// Returns the peer's trust domain if the local CA verified the peer.
+    pub fn local_trust_domain(&self) -> Option<&str> {
+        let (domain, _) = self.peer()?.strip_prefix("spiffe://")?.split_once('/')?;
+        is_local_ca(self.peer_ca()?).then_some(domain)
     }
 
     /// Returns the DNS names in the peer's certificate.

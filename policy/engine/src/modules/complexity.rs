@@ -19,7 +19,7 @@ const INFIX_KEYWORDS: [&str; 6] = ["in", "or", "and", "with", "as", "else"];
 
 /// The limit that a module exceeds.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum ComplexityError {
+pub(crate) enum ComplexityError {
     #[error("the bundle contains more than 1 MiB of Rego")]
     Size,
     #[error("brackets are nested too deeply, or there are too many tokens")]
@@ -31,7 +31,7 @@ pub(super) enum ComplexityError {
 }
 
 /// The remaining size and parse cost allowed for the modules of one bundle.
-pub(super) struct ComplexityBudget {
+pub(crate) struct ComplexityBudget {
     bytes: usize,
     reads: u64,
 }
@@ -44,7 +44,7 @@ impl Default for ComplexityBudget {
 
 impl ComplexityBudget {
     /// Deducts the cost of one module, failing if any limit is exceeded.
-    pub(super) fn charge(&mut self, text: &str) -> Result<(), ComplexityError> {
+    pub(crate) fn charge(&mut self, text: &str) -> Result<(), ComplexityError> {
         self.bytes = self.bytes.checked_sub(text.len()).ok_or(ComplexityError::Size)?;
         let mut expression = ExpressionState::default();
         for (token, starts_line) in Tokens(text) {

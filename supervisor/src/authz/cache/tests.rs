@@ -19,7 +19,7 @@ fn request_input(source: &str, target: &str) -> Arc<Input> {
 
 fn granted() -> Decision {
     let rule = DecisionReason::Rule;
-    Decision { allow: true, would_deny: false, rule_id: "r".into(), credential: "".into(), reason: rule }
+    Decision { allow: true, rule_id: "r".into(), ..Decision::deny(rule) }
 }
 
 fn denied() -> Decision {

@@ -40,11 +40,8 @@ pub enum BundleLoadError {
     /// A stored bundle's serial does not match its file name.
     #[error("the stored bundle {named} contains serial {found}; remove it from the store")]
     Misnamed { named: u64, found: u64 },
-    /// The bundle selects an engine that this build does not include.
-    #[error(transparent)]
-    MissingEngine(LoadError),
     /// The engine could not load the bundle, or failed its test vectors.
-    #[error("{0}; build it with the nova-policy of this release")]
+    #[error(transparent)]
     Load(LoadError),
     #[error("{0}: {source}", source = cause(.0))]
     Store(StoreError),
@@ -71,7 +68,7 @@ impl BundleLoadError {
             Self::NoSerial => "no_serial",
             Self::Serial { .. } => "older_serial",
             Self::Misnamed { .. } => "misnamed",
-            Self::MissingEngine(error) | Self::Load(error) => error.reason(),
+            Self::Load(error) => error.reason(),
             Self::Store(_) => "store_failed",
         }
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nova_bundle::{VerifiedBundle, VerifyKeys, VerifyOptions};
 use nova_daemon::file_watch;
-use nova_engine::engine::{LoadError, Policy};
+use nova_engine::engine::{Policy, restricted_to_other};
 use nova_model::{DEV_TRUST_DOMAIN, WorkloadRef};
 
 use super::MAX_BUNDLE_BYTES;
@@ -28,16 +28,12 @@ impl Verifier {
     }
 
     pub(super) fn load(&self, bundle: VerifiedBundle) -> Result<Policy, BundleLoadError> {
-        Policy::load_for_trust_domain(bundle, &self.trust_domain).map_err(|error| match error {
-            LoadError::WasmUnsupported => BundleLoadError::MissingEngine(error),
-            _ => BundleLoadError::Load(error),
-        })
+        Policy::load_for_trust_domain(bundle, &self.trust_domain).map_err(BundleLoadError::Load)
     }
 
     /// Loads the policy and runs the test vectors that the bundle contains.
     pub(super) fn load_tested(&self, bundle: VerifiedBundle) -> Result<Policy, BundleLoadError> {
-        let policy = self.load(bundle)?;
-        policy.self_test().map_err(BundleLoadError::Load)?;
+        let policy = Policy::load_tested(bundle, &self.trust_domain).map_err(BundleLoadError::Load)?;
 
         // Each data-plane thread evaluates with its own VM. Create them now, off the request path.
         let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
@@ -67,11 +63,9 @@ impl Verifier {
         };
 
         let bundle = nova_engine::verify(bytes, &options).map_err(BundleLoadError::Bundle)?;
-        let is_own =
-            |only: &str| self.dedicated.as_ref().zip(only.parse().ok()).is_some_and(|(own, only)| own.overlaps(&only));
-        match bundle.manifest().only() {
-            Some(only) if !is_own(only) => Err(BundleLoadError::ForOneWorkload(only.to_owned())),
-            _ => Ok(bundle),
+        match restricted_to_other(&bundle, self.dedicated.as_ref()) {
+            Some(only) => Err(BundleLoadError::ForOneWorkload(only.to_owned())),
+            None => Ok(bundle),
         }
     }
 }

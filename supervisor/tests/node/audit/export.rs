@@ -191,6 +191,23 @@ fn opa_agrees_with_export() {
 }
 
 #[test]
+#[ignore = "needs interop tools (OPA, jq)"]
+fn opa_repeats_site_denials() {
+    let node = start_node("");
+    let module = "package nova.site\ndeny contains 1 if input.path == \"/v1/orders/admin\"\n";
+    node.publish_modified(nova_testkit::RULES, |data| data.set_site_modules([("s.rego".into(), module.into())].into()));
+
+    for (name, status) in [("1", 200), ("admin", 403), ("admin;v=1", 403)] {
+        let request = format!("GET /v1/orders/{name} HTTP/1.1\r\nHost: a\r\n\r\n");
+        assert_eq!(node.connect_https().round_trip(request).status, status);
+    }
+
+    stop(&node);
+    let (_, summary) = audit(&node, "export audit.jsonl --bundles store --out export");
+    assert_eq!(decide_with_opa(&node), json!({"agreed": summary["decisions"]["exported"], "disagreements": []}));
+}
+
+#[test]
 #[ignore = "long: takes a minute"]
 fn opa_agrees_with_10000_records() {
     check_agreement(10_000);

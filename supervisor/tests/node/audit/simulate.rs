@@ -24,7 +24,7 @@ fn simulate(node: &Node, rules: &str) -> Outcome {
     assert!(proposal.report.is_empty(), "{}", proposal.report);
 
     let table = nova_model::parse("endpoints.yaml", &read("endpoints.yaml")).unwrap();
-    let (mut simulation, _) = Simulation::new(&proposal.rules, table);
+    let (mut simulation, _) = Simulation::new(&proposal.rules, table, Default::default());
     read("audit.jsonl").lines().for_each(|line| simulation.replay(line.as_bytes()));
     simulation.finish()
 }

@@ -5,6 +5,7 @@ mod decision_cache;
 mod mcp;
 mod no_policy;
 mod revisions;
+mod site;
 mod tenants;
 mod wasm;
 

@@ -447,8 +447,9 @@ fn flags_each_risk_but_not_its_near_miss() {
 #[test]
 fn covers_every_risk_kind() {
     let cases = cases();
-    // The review limit needs hundreds of rules, and is tested in `isolation`.
-    for kind in RiskKind::VARIANTS.iter().filter(|kind| **kind != RiskKind::ReviewLimit) {
+    // The review limit needs hundreds of rules, and is tested in `isolation`. Site modules are not rules.
+    let tested_elsewhere = [RiskKind::ReviewLimit, RiskKind::SiteModuleChanged];
+    for kind in RiskKind::VARIANTS.iter().filter(|kind| !tested_elsewhere.contains(kind)) {
         assert!(cases.iter().any(|case| case.kind == *kind), "{kind} has no fixture");
     }
 }

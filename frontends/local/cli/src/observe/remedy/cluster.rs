@@ -96,6 +96,7 @@ pub(super) fn network(record: &NetworkRecord, reason: Reason, cause: String, por
         | Reason::CredentialNotGranted
         | Reason::AppCredential
         | Reason::GetBody
+        | Reason::SiteDenied
         | Reason::CredentialEchoed
         | Reason::PolicyRevoked
         | Reason::AuditUnavailable

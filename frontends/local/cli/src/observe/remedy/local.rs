@@ -120,6 +120,7 @@ pub(super) fn network(record: &NetworkRecord, reason: Reason, cause: String) -> 
         | Reason::WouldDeny
         | Reason::NoGrant
         | Reason::Ceiling
+        | Reason::SiteDenied
         | Reason::L7Mismatch
         | Reason::EscapedSlash
         | Reason::EscapedPercent

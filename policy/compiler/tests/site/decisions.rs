@@ -1,0 +1,154 @@
+//! Decisions and forecasts under site modules.
+
+use nova_audit::{NetworkRecord, Reason};
+use nova_engine::decision::Decision;
+use nova_engine::decision::DecisionReason::{EngineError, NeedsMcpMessage, Rule, SiteDenied};
+use nova_engine::explain::{ForecastVerdict, forecast};
+use nova_engine::input::{Input, McpMessage, Peer};
+use nova_engine::query::Query;
+use nova_engine::site::MAX_MESSAGE_LEN;
+use nova_engine::{Evaluator, Policy};
+use nova_policy::publish::EngineKind;
+use nova_proto::ids::SpiffeId;
+
+use super::{DENY_ADMIN, DENY_ALL, data, get, host, path, policy, publish};
+
+fn decide(policy: &Policy, input: &Input) -> Decision {
+    Evaluator::new().decide(policy, input)
+}
+
+#[test]
+fn site_denies_every_kind_of_call() {
+    let peer = Peer::Local(SpiffeId::new("spiffe://n/t/t/w/x").unwrap());
+    let inbound = Input::ingress_connect("t/a", "web", &peer, [10, 0, 0, 1].into());
+    let inputs = [
+        inbound.opaque(),
+        inbound.request("GET", &path("/")),
+        inbound,
+        get("a", "/").connect(),
+        get("a", "/").opaque(),
+        get("api.test", "/"),
+        get("trial.test", "/only-audited"),
+        get("audited-tenant.test", "/").with_workload("open/z"),
+        get("mcp.test", "/mcp").with_mcp(&McpMessage::call("search")),
+        Input::egress_udp("t/x", &host("udp.test"), 123),
+        Input::egress_lookup("t/x", &host("udp.test")),
+        Input::egress_icmp("t/x", [10, 9, 0, 1].into(), "echo"),
+    ];
+
+    let plain = policy(&[]);
+    let open = policy(&[DENY_ADMIN]);
+    let closed = policy(&[DENY_ADMIN, DENY_ALL]);
+    for input in &inputs {
+        assert!(decide(&plain, input).allow, "{input:?}");
+        assert_eq!(decide(&open, input), decide(&plain, input));
+
+        let site_message = Some("1.rego: closed".to_owned().into());
+        assert_eq!(decide(&closed, input), Decision { site_message, ..Decision::deny(SiteDenied) }, "{input:?}");
+    }
+
+    assert_eq!(decide(&closed, &get("mcp.test", "/mcp")).reason, NeedsMcpMessage);
+    assert!(!decide(&open, &get("unknown.test", "/")).allow);
+}
+
+#[test]
+fn site_applies_to_dedicated_and_wasm_bundles() {
+    let engine = if cfg!(feature = "wasm") { EngineKind::Wasm } else { EngineKind::Rego };
+    let policy = publish(&data(&[DENY_ADMIN]).restrict_to("t/x"), engine);
+
+    assert_eq!(decide(&policy, &get("api.test", "/")).reason, Rule);
+    assert_eq!(decide(&policy, &get("api.test", "/admin/")).reason, SiteDenied);
+}
+
+#[test]
+fn site_sees_through_other_spellings() {
+    let policy = policy(&[r#"deny contains 1 if {
+        [input.source, input.dest_host, input.method, input.path] == ["t/x", "a.t.nova", "GET", "/admin/a"]
+    }"#]);
+    assert!(!policy.data().pods.is_empty());
+
+    let post = get("a", "/").request("POST", &path("/admin/a"));
+    assert_eq!(decide(&policy, &post).reason, Rule);
+
+    let mut inputs = vec![post.with_method_override(Some("GET")), get("a", "/admin/a").with_workload("t/x@x1")];
+    inputs.extend(["a", "other.test"].map(|name| get(name, "/admin/a")));
+    inputs.extend(["/admin//a", "/admin%2Fa", "/%2561dmin/a", "/admin;v=1/a"].map(|target| get("a", target)));
+    for input in inputs {
+        assert_eq!(decide(&policy, &input).reason, SiteDenied, "{input:?}");
+    }
+}
+
+#[test]
+fn site_error_denies() {
+    let bad = get("api.test", &"/b".repeat(200));
+    let runaway =
+        r#"parts := split(input.path, "/"); some a in parts; some b in parts; some c in parts; [a, b, c] == []"#;
+
+    for (helpers, condition, expected) in [
+        ("", "to_number(input.path) > 1", "line 3: could not parse"),
+        ("f(x) if to_number(x) > 1", "f(input.path)", "could not parse"),
+        ("", r#"count([1 | net.cidr_contains("10.0.0.0/8", input.dest_host)]) > 0"#, "IP address"),
+        ("", "1 / (input.dest_port - 443) == 1", "zero"),
+        ("v := 1 if input.path\nv := 2 if input.method", "v == 3", "line"),
+        ("", runaway, "100000 steps"),
+    ] {
+        let policy = policy(&[&format!("{helpers}\ndeny contains 1 if {{ input.path != \"/\"; {condition} }}")]);
+        let mut evaluator = Evaluator::new();
+
+        for _ in 0..2 {
+            let decision = evaluator.decide(&policy, &bad);
+            assert_eq!(decision.reason, EngineError, "{condition}");
+            assert!(decision.site_message.as_ref().unwrap().contains(expected), "{decision:?}");
+            assert_eq!(evaluator.decide(&policy, &get("api.test", "/")).reason, Rule, "{condition}");
+        }
+    }
+}
+
+#[test]
+fn site_budget_is_per_decision() {
+    let policy = policy(&[r#"deny contains 1 if { some part in split(input.path, "/"); part == "a" }"#]);
+    let input = get("api.test", &"/b".repeat(500));
+
+    let mut evaluator = Evaluator::new();
+    assert!((0..100).all(|_| evaluator.decide(&policy, &input).allow));
+}
+
+#[test]
+fn site_module_cannot_weaken_another() {
+    let first = "exempt(path) if path == \"/\"\ndeny contains 1 if not exempt(input.path)";
+    let second = "exempt(_) := true\ndeny contains 2 if not exempt(1)";
+    assert_eq!(decide(&policy(&[first, second]), &get("api.test", "/a")).reason, SiteDenied);
+}
+
+#[test]
+fn site_message_is_bounded_text() {
+    let input = get("api.test", &"/b".repeat(500));
+    let message = |rules| decide(&policy(&[rules]), &input).site_message.unwrap();
+    assert_eq!(*message(r#"deny contains {"a": 1}"#), r#"0.rego: {"a":1}"#);
+    assert_eq!(*message("deny contains false"), "0.rego: false");
+
+    let long = message(r#"deny contains concat("", ["\u001b\n", input.path])"#);
+    assert!(long.starts_with(r"0.rego: \u{1b}\n/b"), "{long}");
+    assert_eq!(long.len(), MAX_MESSAGE_LEN);
+}
+
+#[test]
+fn site_denial_does_not_downgrade() {
+    let policy = policy(&["deny contains 1 if input.dest_port == 443"]);
+    let query: Query = "x -> GET http://api.test/".parse().unwrap();
+    assert_eq!(query.inputs(&policy, &|_| Vec::new()).unwrap()[0].dest_port(), Some(443));
+}
+
+#[test]
+fn forecast_applies_site_modules() {
+    let record = NetworkRecord::default();
+    let tunnel = Input::egress_opaque("t/x", &host("web.test"), 8080);
+    assert_eq!(forecast(&policy(&[]), &tunnel, &record).verdict, ForecastVerdict::Allow);
+    assert_eq!(forecast(&policy(&[DENY_ADMIN]), &tunnel, &record).verdict, ForecastVerdict::Unknown);
+
+    for input in [tunnel, get("api.test", "/")] {
+        let now = forecast(&policy(&[DENY_ALL]), &input, &record);
+        assert_eq!(now.reason, Reason::SiteDenied);
+        assert_eq!(now.hint, "denied by the site module 0.rego: closed");
+    }
+}

@@ -1,0 +1,160 @@
+//! Static checks of a site module. In Rego, most mistakes make a rule undefined, and an undefined `deny` rule would
+//! allow the call without any error.
+
+use std::collections::BTreeSet;
+
+use regorus::Value;
+use regorus::unstable::{BUILTINS, Expr, Module, Ref, Span};
+
+use super::error::{SiteModuleError, SiteProblem};
+use super::syntax::{Definition, DefinitionKind, components, input_field, root, string_literal, variable};
+use crate::input::Input;
+use crate::modules::{RefusedFunctionError, SITE_PACKAGE, is_impure, is_unbounded};
+
+const DENY: &str = "deny";
+/// Maximum length of a chain of rules and functions. The interpreter recurses on the stack, without a limit of its own.
+const MAX_DEPTH: usize = 16;
+
+/// Checks `module`, and returns the names that it defines besides `deny`.
+pub(super) fn check(module: &Module) -> Result<BTreeSet<String>, SiteModuleError> {
+    let package = &module.package;
+    if components(&package.refr) != SITE_PACKAGE {
+        return Err(error_at(&package.span, SiteProblem::Package));
+    }
+
+    for import in &module.imports {
+        if root(&import.refr) == "data" {
+            return Err(error_at(&import.span, SiteProblem::Document));
+        }
+        check_field(&import.refr).map_err(|problem| error_at(&import.span, problem))?;
+    }
+
+    let definitions: Vec<_> = module.policy.iter().map(|rule| Definition::new(rule)).collect();
+    if !definitions.iter().any(|definition| definition.name() == DENY) {
+        return Err(error_at(&package.span, SiteProblem::Deny));
+    }
+
+    let functions = definitions.iter().filter(|definition| definition.kind == DefinitionKind::Function);
+    let functions = functions.map(|function| components(function.head).join(".")).collect();
+    for definition in &definitions {
+        check_definition(definition, &functions)?;
+    }
+
+    check_dependencies(&definitions)?;
+    Ok(definitions.iter().map(Definition::name).filter(|name| *name != DENY).map(str::to_owned).collect())
+}
+
+fn check_definition(definition: &Definition<'_>, functions: &BTreeSet<String>) -> Result<(), SiteModuleError> {
+    let is_plain_set = definition.kind == DefinitionKind::Set && variable(definition.head).is_some();
+    match definition.name() {
+        DENY if !is_plain_set => return Err(error_at(definition.head.span(), SiteProblem::Deny)),
+        "data" | "input" => return Err(error_at(definition.head.span(), SiteProblem::Document)),
+        _ => {}
+    }
+
+    if let Some(modifier) = definition.modifiers.first() {
+        return Err(error_at(modifier, SiteProblem::With));
+    }
+
+    for expression in &definition.expressions {
+        let result = match expression {
+            Expr::Call { fcn, params, .. } => check_call(fcn, params, functions),
+            _ if variable(expression) == Some("data") => Err(SiteProblem::Document),
+            _ => check_field(expression),
+        };
+        result.map_err(|problem| error_at(expression.span(), problem))?;
+    }
+
+    Ok(())
+}
+
+fn check_field(expression: &Expr) -> Result<(), SiteProblem> {
+    match input_field(expression) {
+        Some(field) if !Input::field_names().any(|name| name == field) => Err(SiteProblem::UnknownField(field.into())),
+        _ => Ok(()),
+    }
+}
+
+fn check_call(function: &Ref<Expr>, arguments: &[Ref<Expr>], functions: &BTreeSet<String>) -> Result<(), SiteProblem> {
+    let name = components(function).join(".");
+    if functions.contains(&name) {
+        return Ok(());
+    }
+
+    let is_refused = is_impure(&name) || is_unbounded(&name);
+    let arity = match BUILTINS.get(name.as_str()) {
+        Some((_, arity)) if !is_refused => usize::from(*arity),
+        _ => return Err(SiteProblem::Function(RefusedFunctionError { name })),
+    };
+
+    // A further argument receives the result.
+    if !(arity..=arity + 1).contains(&arguments.len()) {
+        return Err(SiteProblem::Arguments(name, arity));
+    }
+
+    if name == "glob.match" && is_narrower_glob(arguments) {
+        return Err(SiteProblem::Glob);
+    }
+
+    let pattern = match name.as_str() {
+        "regex.match" | "regex.split" | "regex.find_n" | "regex.find_all_string_submatch_n" => arguments.first(),
+        "regex.replace" => arguments.get(1),
+        _ => None,
+    };
+    if pattern.is_some_and(is_invalid_regex) { Err(SiteProblem::Regex) } else { Ok(()) }
+}
+
+/// Returns whether the literal arguments of `glob.match` would pass `opa test`, but deny less on a node.
+fn is_narrower_glob(arguments: &[Ref<Expr>]) -> bool {
+    let [pattern, delimiters, ..] = arguments else { return false };
+    let Some(pattern) = string_literal(pattern) else { return false };
+    if ["{,", ",,", ",}"].iter().any(|empty| pattern.contains(empty)) {
+        return true;
+    }
+
+    let Expr::Array { items, .. } = &**delimiters else { return false };
+    let delimiters: String = items.iter().filter_map(|item| string_literal(item)).collect();
+    let delimiters = if items.is_empty() { "." } else { &delimiters };
+    pattern.split(|char| delimiters.contains(char)).any(|segment| segment.contains("**") && segment != "**")
+}
+
+/// Tries a literal pattern, because regorus limits the size of compiled patterns and `opa test` does not.
+fn is_invalid_regex(pattern: &Ref<Expr>) -> bool {
+    let (Expr::String { span, value, .. } | Expr::RawString { span, value, .. }) = &**pattern else { return false };
+    let Some((regex_match, _)) = BUILTINS.get("regex.match") else { return false };
+
+    regex_match(span, &[pattern.clone(), pattern.clone()], &[value.clone(), Value::from("")], true).is_err()
+}
+
+/// Checks that `deny` uses every definition, and that no chain of them is too long. A cycle is an endless chain.
+fn check_dependencies(definitions: &[Definition<'_>]) -> Result<(), SiteModuleError> {
+    let mut used = BTreeSet::new();
+    let mut level = BTreeSet::from([DENY]);
+    for _ in 0..MAX_DEPTH {
+        let reached = definitions.iter().filter(|definition| level.contains(definition.name()));
+        let next = reached.flat_map(dependencies).collect();
+        used.append(&mut level);
+        level = next;
+    }
+
+    if let Some(deep) = definitions.iter().find(|definition| level.contains(definition.name())) {
+        return Err(error_at(deep.head.span(), SiteProblem::Depth(MAX_DEPTH)));
+    }
+
+    match definitions.iter().find(|definition| !used.contains(definition.name())) {
+        Some(unused) => Err(error_at(unused.head.span(), SiteProblem::Unused(unused.name().to_owned()))),
+        None => Ok(()),
+    }
+}
+
+fn dependencies<'m>(definition: &Definition<'m>) -> Vec<&'m str> {
+    let names = definition.expressions.iter().filter_map(|expression| match *expression {
+        Expr::Call { fcn, .. } => Some(root(fcn)),
+        other => variable(other).filter(|name| !definition.locals.contains(name)),
+    });
+    names.collect()
+}
+
+fn error_at(span: &Span, problem: SiteProblem) -> SiteModuleError {
+    SiteModuleError { file: span.source.file().clone(), line: Some(span.line), problem }
+}

@@ -1,0 +1,61 @@
+//! The reasons for rejecting a site module.
+
+use thiserror::Error;
+
+use crate::modules::RefusedFunctionError;
+
+/// An invalid site module.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[error("site module {file}{}: {problem}", .line.map(|line| format!(":{line}")).unwrap_or_default())]
+pub struct SiteModuleError {
+    /// Name of the module's file.
+    pub file: String,
+    /// The line, counted from 1, unless the problem concerns the whole file or names its own position.
+    pub line: Option<u32>,
+    /// The cause and its remedy.
+    pub problem: SiteProblem,
+}
+
+/// The defect of a site module.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum SiteProblem {
+    /// The module exceeds this size, in bytes.
+    #[error("it is larger than {0} bytes; split it")]
+    TooLarge(usize),
+    /// The module does not parse, or uses a variable that nothing defines.
+    #[error("{0}; check this file alone with `opa check`")]
+    Syntax(String),
+    /// The module is in another package.
+    #[error("it is in another package; write `package nova.site`")]
+    Package,
+    /// The module has no `deny` set, or defines `deny` as something else.
+    #[error("`deny` must be a set; write `deny contains \"MESSAGE\" if ...`")]
+    Deny,
+    /// A rule cannot affect `deny`.
+    #[error("`{0}` has no effect, because `deny` does not use it; correct its name or remove it")]
+    Unused(String),
+    /// The module refers to `data`, or defines `data` or `input`.
+    #[error("it may only read `input` and its own rules; write other values into the file")]
+    Document,
+    /// The module uses `with`.
+    #[error("`with` is only for tests; keep them in another file")]
+    With,
+    /// No input has this field.
+    #[error("input.{0} never exists; the reference page \"Rego\" lists the fields")]
+    UnknownField(String),
+    /// The module calls an unknown or refused function.
+    #[error(transparent)]
+    Function(RefusedFunctionError),
+    /// A built-in has another number of arguments.
+    #[error("{0} has the wrong number of arguments; pass {1}")]
+    Arguments(String, usize),
+    /// A literal regular expression does not compile.
+    #[error("the regular expression is invalid or too large; prefer ASCII classes such as [a-z] to \\w")]
+    Regex,
+    /// A literal glob would match less on a node than in OPA.
+    #[error("this glob would match less than in OPA; put `**` alone between delimiters, and use no empty alternative")]
+    Glob,
+    /// The rules depend on each other in a cycle, or in a longer chain than this.
+    #[error("its rules are recursive, or more than {0} levels deep; flatten them")]
+    Depth(usize),
+}

@@ -1,0 +1,150 @@
+//! Site modules: an administrator's own Rego in the package `nova.site`, whose `deny` set overrides any grant.
+//!
+//! ```text
+//!   Input --engine--> Decision --allowed?--> each module's `deny` --not empty--> site_denied
+//!                                                                 --error------> engine_error
+//! ```
+//!
+//! A module can only narrow, because it shares no engine with the bundle's policy or with another module. It runs on
+//! regorus's interpreter, whatever the bundle's engine is. The regorus VM is not suitable: it turns errors and
+//! conflicts inside a rule into an undefined result even in strict mode, and here that would allow the call.
+
+mod check;
+mod error;
+mod inputs;
+mod syntax;
+
+use std::collections::BTreeSet;
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nova_daemon::terminal::escape;
+use regorus::Value;
+use regorus::utils::limits::ExecutionTimerConfig;
+
+pub use self::error::{SiteModuleError, SiteProblem};
+use crate::data::{NodeData, SiteSources};
+use crate::decision::{Decision, DecisionReason};
+use crate::input::Input;
+use crate::modules::{ComplexityBudget, summarize};
+pub use crate::modules::{MAX_SITE_MODULES, SITE_DIR};
+
+/// Maximum size of a site module, in bytes.
+pub const MAX_MODULE_BYTES: usize = 64 * 1024;
+/// Maximum length of [`Decision::site_message`], in bytes.
+pub const MAX_MESSAGE_LEN: usize = 256;
+/// Limit on the interpreter's steps for one module and input. A comparison takes about ten.
+const MAX_STEPS: NonZeroU32 = NonZeroU32::new(100_000).unwrap();
+const DENY_RULE: &str = "data.nova.site.deny";
+
+/// The site modules of a bundle. Each thread evaluates its own clone, which shares the parsed modules.
+#[derive(Clone, Default)]
+pub struct SitePolicy {
+    modules: Vec<SiteModule>,
+}
+
+/// A valid site module.
+#[derive(Clone)]
+pub struct SiteModule {
+    name: String,
+    helpers: BTreeSet<String>,
+    engine: regorus::Engine,
+}
+
+impl SitePolicy {
+    /// Compiles each of `sources`.
+    ///
+    /// # Errors
+    /// Returns the first problem of the first invalid module.
+    pub fn new(sources: &SiteSources) -> Result<Self, SiteModuleError> {
+        let modules = sources.iter().map(|(name, text)| SiteModule::new(name, text));
+        Ok(Self { modules: modules.collect::<Result<_, _>>()? })
+    }
+
+    /// Returns `decision`, which the rules in `data` made for `input`, unless it allows a call that a module denies.
+    pub fn narrow(&mut self, data: &NodeData, input: &Input, decision: Decision) -> Decision {
+        if self.modules.is_empty() || !decision.allow {
+            return decision;
+        }
+
+        for input in inputs::interpretations(data, input, &decision) {
+            if let Some(denial) = self.modules.iter_mut().find_map(|module| module.evaluate(&input)) {
+                return denial;
+            }
+        }
+
+        decision
+    }
+}
+
+impl SiteModule {
+    /// Parses and checks the source `text` of the file `name`.
+    ///
+    /// # Errors
+    /// Returns the first [`SiteProblem`].
+    pub fn new(name: &str, text: &str) -> Result<Self, SiteModuleError> {
+        let invalid = |problem| SiteModuleError { file: name.to_owned(), line: None, problem };
+        let syntax_error = |error: &dyn std::fmt::Display| invalid(SiteProblem::Syntax(summarize(error)));
+        if text.len() > MAX_MODULE_BYTES {
+            return Err(invalid(SiteProblem::TooLarge(MAX_MODULE_BYTES)));
+        }
+        ComplexityBudget::default().charge(text).map_err(|error| syntax_error(&error))?;
+
+        let mut engine = regorus::Engine::new();
+        engine.set_strict_builtin_errors(true);
+        engine.add_policy(name.to_owned(), text.to_owned()).map_err(|error| syntax_error(&error))?;
+
+        let mut helpers = BTreeSet::new();
+        for module in engine.get_modules() {
+            helpers.extend(check::check(module)?);
+        }
+        engine.compile_with_entrypoint(&DENY_RULE.into()).map_err(|error| syntax_error(&error))?;
+
+        // A timer that has expired at its first check counts steps, so the outcome does not depend on the load.
+        engine.set_execution_timer_config(ExecutionTimerConfig { limit: Duration::ZERO, check_interval: MAX_STEPS });
+        Ok(Self { name: name.to_owned(), helpers, engine })
+    }
+
+    /// Returns the names of the module's rules and functions, other than `deny`.
+    pub fn helpers(&self) -> &BTreeSet<String> {
+        &self.helpers
+    }
+
+    /// Returns a denial, unless `deny` is empty.
+    fn evaluate(&mut self, input: &Value) -> Option<Decision> {
+        self.engine.set_input(input.clone());
+
+        let failure = match self.engine.eval_rule(DENY_RULE.to_owned()) {
+            Ok(Value::Set(messages)) if messages.is_empty() => return None,
+            Ok(Value::Set(messages)) => {
+                let messages: Vec<_> = messages.iter().take(MAX_MESSAGE_LEN).map(message_text).collect();
+                return Some(self.denial(DecisionReason::SiteDenied, &messages.join("; ")));
+            }
+            Ok(_) => "`deny` is not a set".to_owned(),
+            // regorus keeps only the text of an error inside a function.
+            Err(error) if error.to_string().contains("exceeded time limit") => format!("more than {MAX_STEPS} steps"),
+            Err(error) => summarize(&error),
+        };
+
+        // A clone has none of the state of the interrupted evaluation.
+        self.engine = self.engine.clone();
+        Some(self.denial(DecisionReason::EngineError, &failure))
+    }
+
+    /// The text may quote the request, so it is treated as hostile.
+    fn denial(&self, reason: DecisionReason, text: &str) -> Decision {
+        let start = &text[..text.floor_char_boundary(MAX_MESSAGE_LEN)];
+        let mut message = escape(&format!("{}: {start}", self.name));
+        message.truncate(MAX_MESSAGE_LEN);
+
+        Decision { site_message: Some(Arc::new(message)), ..Decision::deny(reason) }
+    }
+}
+
+fn message_text(message: &Value) -> String {
+    match message {
+        Value::String(text) => text.to_string(),
+        other => serde_json::to_string(other).unwrap_or_default(),
+    }
+}

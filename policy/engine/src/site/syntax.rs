@@ -1,0 +1,188 @@
+//! Flattens the syntax tree of a rule, for which regorus has no visitor.
+
+use std::collections::BTreeSet;
+
+use regorus::unstable::{AssignOp, Expr, Literal, Parser, Query, Ref, Rule, RuleHead, Span};
+
+/// One definition of a rule or a function.
+pub(super) struct Definition<'m> {
+    /// The reference that it defines.
+    pub(super) head: &'m Ref<Expr>,
+    /// All other expressions at any depth, except for the names of called functions.
+    pub(super) expressions: Vec<&'m Expr>,
+    /// The variables that it declares, which hide rules of the same name.
+    pub(super) locals: BTreeSet<&'m str>,
+    /// Its `with` modifiers.
+    pub(super) modifiers: Vec<&'m Span>,
+    pub(super) kind: DefinitionKind,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum DefinitionKind {
+    /// A rule with `contains`.
+    Set,
+    Function,
+    Value,
+}
+
+impl<'m> Definition<'m> {
+    pub(super) fn new(rule: &'m Rule) -> Self {
+        match rule {
+            Rule::Default { refr, args, value, .. } => {
+                let kind = if args.is_empty() { DefinitionKind::Value } else { DefinitionKind::Function };
+                let mut definition = Self::empty(refr, kind);
+                definition.visit(value);
+                definition
+            }
+            Rule::Spec { head, bodies, .. } => {
+                let mut definition = Self::from_head(head);
+                for body in bodies {
+                    definition.visit_all(body.assign.iter().map(|assign| &assign.value));
+                    definition.visit_query(&body.query);
+                }
+                definition
+            }
+        }
+    }
+
+    /// Returns the first part of the head, such as `a` for `a.b[c]`.
+    pub(super) fn name(&self) -> &'m str {
+        root(self.head)
+    }
+
+    fn from_head(head: &'m RuleHead) -> Self {
+        let (refr, kind, args, value) = match head {
+            RuleHead::Set { refr, key, .. } => (refr, DefinitionKind::Set, &[][..], key.as_ref()),
+            RuleHead::Compr { refr, assign, .. } => {
+                (refr, DefinitionKind::Value, &[][..], assign.as_ref().map(|assign| &assign.value))
+            }
+            RuleHead::Func { refr, args, assign, .. } => {
+                (refr, DefinitionKind::Function, &args[..], assign.as_ref().map(|assign| &assign.value))
+            }
+        };
+
+        let mut definition = Self::empty(refr, kind);
+        definition.visit_keys(refr);
+        definition.declare(args);
+        definition.visit_all(value);
+        definition
+    }
+
+    fn empty(head: &'m Ref<Expr>, kind: DefinitionKind) -> Self {
+        Self { head, expressions: Vec::new(), locals: BTreeSet::new(), modifiers: Vec::new(), kind }
+    }
+
+    fn visit_keys(&mut self, reference: &'m Expr) {
+        match reference {
+            Expr::RefDot { refr, .. } => self.visit_keys(refr),
+            Expr::RefBrack { refr, index, .. } => {
+                self.visit_keys(refr);
+                self.visit(index);
+            }
+            _ => {}
+        }
+    }
+
+    fn visit_query(&mut self, query: &'m Query) {
+        for statement in &query.stmts {
+            self.modifiers.extend(statement.with_mods.iter().map(|modifier| &modifier.span));
+
+            match &statement.literal {
+                Literal::Expr { expr, .. } | Literal::NotExpr { expr, .. } => self.visit(expr),
+                Literal::SomeVars { vars, .. } => self.locals.extend(vars.iter().map(Span::text)),
+                Literal::SomeIn { key, value, collection, .. } => {
+                    self.declare(key.iter().chain([value]));
+                    self.visit(collection);
+                }
+                Literal::Every { key, value, domain, query, .. } => {
+                    self.locals.extend(key.iter().chain([value]).map(Span::text));
+                    self.visit(domain);
+                    self.visit_query(query);
+                }
+            }
+        }
+    }
+
+    fn declare(&mut self, patterns: impl IntoIterator<Item = &'m Ref<Expr>>) {
+        let start = self.expressions.len();
+        self.visit_all(patterns);
+        self.locals.extend(self.expressions.iter().skip(start).copied().filter_map(variable));
+    }
+
+    fn visit_all(&mut self, expressions: impl IntoIterator<Item = &'m Ref<Expr>>) {
+        for expression in expressions {
+            self.visit(expression);
+        }
+    }
+
+    fn visit(&mut self, expression: &'m Expr) {
+        self.expressions.push(expression);
+
+        match expression {
+            Expr::String { .. }
+            | Expr::RawString { .. }
+            | Expr::Number { .. }
+            | Expr::Bool { .. }
+            | Expr::Null { .. }
+            | Expr::Var { .. } => {}
+            Expr::Array { items, .. } | Expr::Set { items, .. } | Expr::Call { params: items, .. } => {
+                self.visit_all(items);
+            }
+            Expr::Object { fields, .. } => self.visit_all(fields.iter().flat_map(|(_, key, value)| [key, value])),
+            Expr::ArrayCompr { term, query, .. } | Expr::SetCompr { term, query, .. } => {
+                self.visit(term);
+                self.visit_query(query);
+            }
+            Expr::ObjectCompr { key, value, query, .. } => {
+                self.visit_all([key, value]);
+                self.visit_query(query);
+            }
+            Expr::UnaryExpr { expr, .. } | Expr::RefDot { refr: expr, .. } => self.visit(expr),
+            Expr::AssignExpr { op: AssignOp::ColEq, lhs, rhs, .. } => {
+                self.declare([lhs]);
+                self.visit(rhs);
+            }
+            Expr::RefBrack { refr: lhs, index: rhs, .. }
+            | Expr::BinExpr { lhs, rhs, .. }
+            | Expr::BoolExpr { lhs, rhs, .. }
+            | Expr::ArithExpr { lhs, rhs, .. }
+            | Expr::AssignExpr { lhs, rhs, .. } => self.visit_all([lhs, rhs]),
+            Expr::Membership { key, value, collection, .. } => self.visit_all(key.iter().chain([value, collection])),
+        }
+    }
+}
+
+/// Returns the name of a plain variable.
+pub(super) fn variable(expression: &Expr) -> Option<&str> {
+    if let Expr::Var { span, .. } = expression { Some(span.text()) } else { None }
+}
+
+/// Returns the value of a quoted or raw string.
+pub(super) fn string_literal(expression: &Expr) -> Option<&str> {
+    let (Expr::String { value, .. } | Expr::RawString { value, .. }) = expression else { return None };
+    value.as_string().ok().map(|text| &**text)
+}
+
+/// Returns the variable with which a reference starts, or an empty string.
+pub(super) fn root(reference: &Expr) -> &str {
+    match reference {
+        Expr::RefDot { refr, .. } | Expr::RefBrack { refr, .. } => root(refr),
+        other => variable(other).unwrap_or_default(),
+    }
+}
+
+/// Returns the parts of a reference, or none if it is computed.
+pub(super) fn components(reference: &Ref<Expr>) -> Vec<String> {
+    let spans = Parser::get_path_ref_components(reference).unwrap_or_default();
+    spans.iter().map(|span| span.text().to_owned()).collect()
+}
+
+/// Returns `NAME` for the expressions `input.NAME` and `input["NAME"]`.
+pub(super) fn input_field(expression: &Expr) -> Option<&str> {
+    let (object, field) = match expression {
+        Expr::RefDot { refr, field: (field, _), .. } => (refr, field),
+        Expr::RefBrack { refr, index, .. } if matches!(**index, Expr::String { .. }) => (refr, index.span()),
+        _ => return None,
+    };
+    (variable(object) == Some("input")).then(|| field.text())
+}
