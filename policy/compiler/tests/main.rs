@@ -10,6 +10,7 @@ mod cli_review;
 mod cli_simulate;
 mod cli_support;
 mod controller;
+mod design;
 #[cfg(feature = "wasm")]
 mod opa;
 mod site;
