@@ -22,18 +22,30 @@ decide(call) := result if {
 # Site modules apply last, to each interpretation of an allowed call.
 narrow(call, decision) := {"allow": false, "audit": false, "rule_id": "", "credential": "", "reason": "site_denied"} if {
 	decision.allow
-	some request in requests(call)
-	seen := object.union_n([call, workload(call), callee(call, decision), request])
+	some phase in phases(call)
+	some request in requests(phase)
+	seen := object.union_n([phase, workload(call), callee(call, decision), request])
 	count(data.nova.site.deny) > 0 with input as seen
 } else := decision
 
-requests(call) := {{"method": method, "path": path} |
+phases(call) := {call, object.union(pair, {"phase": "connect"})} if {
+	call.direction == "egress"
+	pair := object.filter(call, ["direction", "source", "dest_host", "dest_port", "protocol", "icmp", "can"])
+} else := {call}
+
+requests(call) := {{"method": upper(method), "path": path} |
 	some method in {call.method, object.get(call, "method_override", call.method)}
 	some reading in ({call.path} | {other | other := call.readings[_][_]})
-	some path in {reading, regex.replace(regex.replace(replace(reading, "%2F", "/"), ";[^/]*", ""), "/+", "/")}
+	some path in {reading, decode(reading), simplify(reading), simplify(decode(reading)), decode(simplify(reading))}
 } if {
 	call.path
 } else := {{}}
+
+decode(path) := urlquery.decode(replace(path, "+", "%2B")) if {
+	regex.match("^([^%]|%[0-9A-Fa-f]{2})*$", path)
+} else := path
+
+simplify(path) := regex.replace(regex.replace(path, ";[^/]*", ""), "/+", "/")
 
 workload(call) := {key: split(call[key], "@")[0] | some key in ["source", "target"]}
 

@@ -52,3 +52,13 @@ fn reference_lists_every_input_field() {
         assert!(rows.contains(&format!("`{name}`")), "{name}");
     }
 }
+
+#[test]
+#[ignore = "needs interop tools (OPA)"]
+fn glob_cases_hold_in_opa() {
+    let dir = fixture();
+    fs::write(dir.path().join("globs.rego"), include_str!("globs.rego")).unwrap();
+
+    let result = shell(dir.path(), "opa eval --strict-builtin-errors -f raw -d globs.rego data.nova.site.deny");
+    assert_eq!(result.trim(), "[[]]");
+}

@@ -36,7 +36,7 @@ fn site_needs_a_deny_set() {
 }
 
 #[test]
-fn site_rejects_silent_mistakes() {
+fn site_rejects_silent_errors() {
     for (rules, expected) in [
         ("denny contains 1", "a.rego:3: `denny` has no effect"),
         ("allow := true", "`allow` has no effect"),
@@ -50,8 +50,6 @@ fn site_rejects_silent_mistakes() {
         ("deny contains 1 if startswith(input.path)", "pass 2"),
         ("deny contains 1 if regex.match(`(`, input.path)", "regular expression"),
         (r"deny contains 1 if regex.match(`\w{20}`, input.path)", "regular expression"),
-        (r#"deny contains 1 if glob.match("/a**", ["/"], input.path)"#, "match less"),
-        (r#"deny contains 1 if glob.match("/a/**", [], input.path)"#, "match less"),
         ("deny contains 1 if )", "line 3"),
     ] {
         assert_rejected(&module(&format!("\n{rules}\n{DENY_ALL}")), expected);
@@ -74,6 +72,7 @@ fn site_explains_refused_builtins() {
         (r#"yaml.unmarshal("")"#, "it would add a large parser"),
         (r#"crypto.sha256("")"#, "regorus has no cryptography"),
         ("numbers.range(1, 2)", "its result can exhaust"),
+        (r#"regex.template_match("", "", "{", "}")"#, "it matches less"),
         ("starts_with(1, 2)", "regorus has no such"),
     ] {
         let (name, _) = call.split_once('(').unwrap();

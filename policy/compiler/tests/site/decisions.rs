@@ -71,11 +71,47 @@ fn site_sees_through_other_spellings() {
     assert_eq!(decide(&policy, &post).reason, Rule);
 
     let mut inputs = vec![post.with_method_override(Some("GET")), get("a", "/admin/a").with_workload("t/x@x1")];
+    inputs.push(get("a", "/").request("get", &path("/admin/a")));
     inputs.extend(["a", "other.test"].map(|name| get(name, "/admin/a")));
     inputs.extend(["/admin//a", "/admin%2Fa", "/%2561dmin/a", "/admin;v=1/a"].map(|target| get("a", target)));
     for input in inputs {
         assert_eq!(decide(&policy, &input).reason, SiteDenied, "{input:?}");
     }
+}
+
+#[test]
+fn site_sees_each_reading_of_a_path() {
+    for (denied, sent) in
+        [("/jobs:purge", "/jobs%3Apurge"), ("/é", "/%C3%A9"), ("/p/a%2Fb", "/p;v//a%2Fb"), ("/a:/c", "/a%3A;x%2Fb/c")]
+    {
+        let policy = policy(&[&format!("deny contains 1 if input.path == \"{denied}\"")]);
+        assert_eq!(decide(&policy, &get("a", sent)).reason, SiteDenied, "{sent}");
+    }
+}
+
+#[test]
+fn site_connect_denial_covers_later_phases() {
+    let policy = policy(&[r#"deny contains 1 if [input.phase, input.dest_host] == ["connect", "a.t.nova"]"#]);
+
+    assert_eq!(decide(&policy, &get("other.test", "/")).reason, SiteDenied);
+    assert_eq!(decide(&policy, &get("a", "/").opaque()).reason, SiteDenied);
+    assert_eq!(decide(&policy, &get("api.test", "/")).reason, Rule);
+}
+
+#[test]
+fn site_tool_denial_covers_unparsed_message() {
+    let unparsed = get("a", "/mcp").with_mcp(&McpMessage::new(McpMessage::UNPARSED));
+    let by_tool = policy(&[r#"deny contains 1 if input.mcp_tool == "delete""#]);
+
+    assert_eq!(decide(&by_tool, &unparsed).reason, SiteDenied);
+    assert_eq!(decide(&policy(&[DENY_ADMIN]), &unparsed).reason, Rule);
+}
+
+#[test]
+fn site_globs_match_as_in_opa() {
+    let rules = include_str!("globs.rego").replace("package nova.site", "");
+    let decision = decide(&policy(&[&rules]), &get("api.test", "/"));
+    assert_eq!(decision.site_message.unwrap().as_str(), "0.rego: []");
 }
 
 #[test]
@@ -90,7 +126,8 @@ fn site_error_denies() {
         ("", r#"count([1 | net.cidr_contains("10.0.0.0/8", input.dest_host)]) > 0"#, "IP address"),
         ("", "1 / (input.dest_port - 443) == 1", "zero"),
         ("v := 1 if input.path\nv := 2 if input.method", "v == 3", "line"),
-        ("", runaway, "100000 steps"),
+        ("", r#"glob.match("[a", [], input.path)"#, "valid pattern"),
+        ("", runaway, "50000 steps"),
     ] {
         let policy = policy(&[&format!("{helpers}\ndeny contains 1 if {{ input.path != \"/\"; {condition} }}")]);
         let mut evaluator = Evaluator::new();
@@ -114,8 +151,18 @@ fn site_budget_is_per_decision() {
 }
 
 #[test]
+fn client_cannot_multiply_site_budget() {
+    let policy = policy(&[r#"deny contains 1 if { s := split(input.path, "/"); [s[_], s[_], s[_]] == [] }"#]);
+    let message = |target: &str| decide(&policy, &get("a", target)).site_message.unwrap();
+
+    assert_eq!(*message(&"/b".repeat(100)), "0.rego: more than 50000 steps");
+    assert_eq!(*message(&"/b;v".repeat(100)), "0.rego: more than 33333 steps");
+    assert_eq!(*message(&"/b".repeat(600)), "0.rego: more than 25000 steps");
+}
+
+#[test]
 fn site_module_cannot_weaken_another() {
-    let first = "exempt(path) if path == \"/\"\ndeny contains 1 if not exempt(input.path)";
+    let first = "exempt(path) if path == \"/\"\ndeny contains 1 if { input.path; not exempt(input.path) }";
     let second = "exempt(_) := true\ndeny contains 2 if not exempt(1)";
     assert_eq!(decide(&policy(&[first, second]), &get("api.test", "/a")).reason, SiteDenied);
 }

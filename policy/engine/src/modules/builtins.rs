@@ -21,8 +21,8 @@ pub(crate) fn is_impure(name: &str) -> bool {
 }
 
 /// Returns whether a site module may not call the built-in `name`, although other Rego may.
-pub(crate) fn is_unbounded(name: &str) -> bool {
-    UNBOUNDED.contains(&name)
+pub(crate) fn is_refused_in_site(name: &str) -> bool {
+    UNBOUNDED.contains(&name) || name == "regex.template_match"
 }
 
 /// Returns the cause and the remedy.
@@ -46,7 +46,8 @@ fn explain(name: &str) -> &'static str {
              value into the policy"
         }
         (_, "crypto" | "io") => "regorus has no cryptography; read the verified input.peer and input.jwt instead",
-        _ if is_unbounded(name) => {
+        ("regex.template_match", _) => "it matches less in regorus than in OPA; use regex.match",
+        _ if UNBOUNDED.contains(&name) => {
             "its result can exhaust the supervisor's memory; use a comparison, net.cidr_contains or graph.reachable"
         }
         _ => "regorus has no such built-in; check the spelling, or define the function in the same file",

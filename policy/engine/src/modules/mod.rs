@@ -6,7 +6,7 @@ mod complexity;
 use nova_bundle::{BundleError, Manifest};
 
 pub use self::builtins::RefusedFunctionError;
-pub(crate) use self::builtins::{is_impure, is_unbounded};
+pub(crate) use self::builtins::{is_impure, is_refused_in_site};
 pub(crate) use self::complexity::ComplexityBudget;
 use crate::REGO;
 use crate::data::SiteSources;

@@ -1,5 +1,5 @@
-//! Static checks of a site module. In Rego, most mistakes make a rule undefined, and an undefined `deny` rule would
-//! allow the call without any error.
+//! Static checks of a site module. In Rego, most errors make a rule undefined, and an undefined `deny` rule would
+//! allow the call silently.
 
 use std::collections::BTreeSet;
 
@@ -7,9 +7,9 @@ use regorus::Value;
 use regorus::unstable::{BUILTINS, Expr, Module, Ref, Span};
 
 use super::error::{SiteModuleError, SiteProblem};
-use super::syntax::{Definition, DefinitionKind, components, input_field, root, string_literal, variable};
+use super::syntax::{Definition, DefinitionKind, components, input_field, root, variable};
 use crate::input::Input;
-use crate::modules::{RefusedFunctionError, SITE_PACKAGE, is_impure, is_unbounded};
+use crate::modules::{RefusedFunctionError, SITE_PACKAGE, is_impure, is_refused_in_site};
 
 const DENY: &str = "deny";
 /// Maximum length of a chain of rules and functions. The interpreter recurses on the stack, without a limit of its own.
@@ -81,7 +81,7 @@ fn check_call(function: &Ref<Expr>, arguments: &[Ref<Expr>], functions: &BTreeSe
         return Ok(());
     }
 
-    let is_refused = is_impure(&name) || is_unbounded(&name);
+    let is_refused = is_impure(&name) || is_refused_in_site(&name);
     let arity = match BUILTINS.get(name.as_str()) {
         Some((_, arity)) if !is_refused => usize::from(*arity),
         _ => return Err(SiteProblem::Function(RefusedFunctionError { name })),
@@ -92,30 +92,12 @@ fn check_call(function: &Ref<Expr>, arguments: &[Ref<Expr>], functions: &BTreeSe
         return Err(SiteProblem::Arguments(name, arity));
     }
 
-    if name == "glob.match" && is_narrower_glob(arguments) {
-        return Err(SiteProblem::Glob);
-    }
-
     let pattern = match name.as_str() {
         "regex.match" | "regex.split" | "regex.find_n" | "regex.find_all_string_submatch_n" => arguments.first(),
         "regex.replace" => arguments.get(1),
         _ => None,
     };
     if pattern.is_some_and(is_invalid_regex) { Err(SiteProblem::Regex) } else { Ok(()) }
-}
-
-/// Returns whether the literal arguments of `glob.match` would pass `opa test`, but deny less on a node.
-fn is_narrower_glob(arguments: &[Ref<Expr>]) -> bool {
-    let [pattern, delimiters, ..] = arguments else { return false };
-    let Some(pattern) = string_literal(pattern) else { return false };
-    if ["{,", ",,", ",}"].iter().any(|empty| pattern.contains(empty)) {
-        return true;
-    }
-
-    let Expr::Array { items, .. } = &**delimiters else { return false };
-    let delimiters: String = items.iter().filter_map(|item| string_literal(item)).collect();
-    let delimiters = if items.is_empty() { "." } else { &delimiters };
-    pattern.split(|char| delimiters.contains(char)).any(|segment| segment.contains("**") && segment != "**")
 }
 
 /// Tries a literal pattern, because regorus limits the size of compiled patterns and `opa test` does not.

@@ -52,9 +52,6 @@ pub enum SiteProblem {
     /// A literal regular expression does not compile.
     #[error("the regular expression is invalid or too large; prefer ASCII classes such as [a-z] to \\w")]
     Regex,
-    /// A literal glob would match less on a node than in OPA.
-    #[error("this glob would match less than in OPA; put `**` alone between delimiters, and use no empty alternative")]
-    Glob,
     /// The rules depend on each other in a cycle, or in a longer chain than this.
     #[error("its rules are recursive, or more than {0} levels deep; flatten them")]
     Depth(usize),

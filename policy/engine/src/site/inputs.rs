@@ -5,8 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use nova_audit::Phase;
+use nova_audit::{Direction, Phase};
 use nova_model::host::HostKind;
+use percent_encoding::percent_decode_str;
 use regorus::Value;
 use serde_json::json;
 
@@ -17,20 +18,31 @@ use crate::transport;
 
 /// Returns the inputs for a call that `decision` allows. There is at least one.
 pub(super) fn interpretations(data: &NodeData, input: &Input, decision: &Decision) -> Vec<Value> {
+    let callee = callee_host(data, input, decision);
+    let mut inputs = spellings(input, callee.as_deref());
+
+    // The supervisor skips the connect phase for most outbound calls, because the rules imply it. A module need not.
+    if input.direction() == Direction::Egress && input.phase() != Phase::Connect {
+        inputs.extend(spellings(&input.connect(), callee.as_deref()));
+    }
+
+    inputs
+}
+
+fn spellings(input: &Input, callee: Option<&str>) -> Vec<Value> {
     let mut fields = json!(input.clone().with_workload(input.workload()));
-    if let Some(host) = callee_host(data, input, decision) {
+    if let Some(host) = callee {
         fields["dest_host"] = host.into();
     }
 
     let Some((method, path)) = input.method().zip(input.path()) else { return vec![fields.into()] };
-    let methods: BTreeSet<_> = input.method_override().into_iter().chain([method]).collect();
-    let readings = input.alternate_paths().chain([path]);
-    let paths: BTreeSet<_> = readings.flat_map(|path| [path.to_owned(), lenient_reading(path)]).collect();
+    let methods: BTreeSet<_> = input.method_override().into_iter().chain([method]).map(str::to_uppercase).collect();
+    let paths: BTreeSet<_> = input.alternate_paths().chain([path]).flat_map(server_readings).collect();
 
     let mut inputs = Vec::new();
-    for method in methods {
+    for method in &methods {
         for path in &paths {
-            fields["method"] = method.into();
+            fields["method"] = method.as_str().into();
             fields["path"] = path.as_str().into();
             inputs.push(fields.clone().into());
         }
@@ -39,19 +51,29 @@ pub(super) fn interpretations(data: &NodeData, input: &Input, decision: &Decisio
     inputs
 }
 
-/// Returns the path as seen by a server that decodes slashes, drops path parameters and merges slashes.
-fn lenient_reading(path: &str) -> String {
-    let decoded = path.replace("%2F", "/");
-    let mut reading = String::with_capacity(decoded.len());
+/// Returns the path as servers see it. They may decode it, simplify it, or do both in either order.
+fn server_readings(path: &str) -> [String; 5] {
+    let decoded = decode(path);
+    let simplified = simplify(path);
+    [path.to_owned(), simplify(&decoded), decode(&simplified), decoded, simplified]
+}
 
-    for (index, segment) in decoded.split('/').enumerate() {
-        if index > 0 && !reading.ends_with('/') {
-            reading.push('/');
+fn decode(path: &str) -> String {
+    percent_decode_str(path).decode_utf8_lossy().into_owned()
+}
+
+/// Drops path parameters and merges slashes.
+fn simplify(path: &str) -> String {
+    let mut simplified = String::with_capacity(path.len());
+
+    for (index, segment) in path.split('/').enumerate() {
+        if index > 0 && !simplified.ends_with('/') {
+            simplified.push('/');
         }
-        reading.extend(segment.split(';').next());
+        simplified.extend(segment.split(';').next());
     }
 
-    reading
+    simplified
 }
 
 /// Returns `NAME.TENANT.nova` if the destination is a workload, which may have been dialed by a short name or an alias.

@@ -11,6 +11,7 @@
 
 mod check;
 mod error;
+mod glob;
 mod inputs;
 mod syntax;
 
@@ -26,7 +27,7 @@ use regorus::utils::limits::ExecutionTimerConfig;
 pub use self::error::{SiteModuleError, SiteProblem};
 use crate::data::{NodeData, SiteSources};
 use crate::decision::{Decision, DecisionReason};
-use crate::input::Input;
+use crate::input::{Input, McpMessage};
 use crate::modules::{ComplexityBudget, summarize};
 pub use crate::modules::{MAX_SITE_MODULES, SITE_DIR};
 
@@ -34,8 +35,10 @@ pub use crate::modules::{MAX_SITE_MODULES, SITE_DIR};
 pub const MAX_MODULE_BYTES: usize = 64 * 1024;
 /// Maximum length of [`Decision::site_message`], in bytes.
 pub const MAX_MESSAGE_LEN: usize = 256;
-/// Limit on the interpreter's steps for one module and input. A comparison takes about ten.
-const MAX_STEPS: NonZeroU32 = NonZeroU32::new(100_000).unwrap();
+/// Limit on the interpreter's steps for one module and decision. A comparison takes about ten.
+const MAX_STEPS: usize = 100_000;
+/// A built-in takes one step however long its arguments are, so a step costs more with each of these bytes of path.
+const PATH_BYTES_PER_STEP: usize = 1024;
 const DENY_RULE: &str = "data.nova.site.deny";
 
 /// The site modules of a bundle. Each thread evaluates its own clone, which shares the parsed modules.
@@ -49,6 +52,7 @@ pub struct SitePolicy {
 pub struct SiteModule {
     name: String,
     helpers: BTreeSet<String>,
+    reads_mcp: bool,
     engine: regorus::Engine,
 }
 
@@ -68,8 +72,17 @@ impl SitePolicy {
             return decision;
         }
 
-        for input in inputs::interpretations(data, input, &decision) {
-            if let Some(denial) = self.modules.iter_mut().find_map(|module| module.evaluate(&input)) {
+        if input.mcp_method() == Some(McpMessage::UNPARSED)
+            && let Some(module) = self.modules.iter().find(|module| module.reads_mcp)
+        {
+            return module.denial(DecisionReason::SiteDenied, "the MCP message could not be parsed");
+        }
+
+        let interpretations = inputs::interpretations(data, input, &decision);
+        let steps = step_limit(input, interpretations.len());
+
+        for input in interpretations {
+            if let Some(denial) = self.modules.iter_mut().find_map(|module| module.evaluate(&input, steps)) {
                 return denial;
             }
         }
@@ -96,14 +109,17 @@ impl SiteModule {
         engine.add_policy(name.to_owned(), text.to_owned()).map_err(|error| syntax_error(&error))?;
 
         let mut helpers = BTreeSet::new();
-        for module in engine.get_modules() {
-            helpers.extend(check::check(module)?);
+        for module in engine.get_modules().clone() {
+            helpers.extend(check::check(&module)?);
+
+            let glob_match = glob::extension(&module.package.refr);
+            engine.add_extension("glob.match".to_owned(), 3, glob_match).map_err(|error| syntax_error(&error))?;
         }
         engine.compile_with_entrypoint(&DENY_RULE.into()).map_err(|error| syntax_error(&error))?;
 
-        // A timer that has expired at its first check counts steps, so the outcome does not depend on the load.
-        engine.set_execution_timer_config(ExecutionTimerConfig { limit: Duration::ZERO, check_interval: MAX_STEPS });
-        Ok(Self { name: name.to_owned(), helpers, engine })
+        // Searching the text also finds indirect reads, as with `object.get`.
+        let reads_mcp = text.contains("mcp_tool") || text.contains("mcp_method");
+        Ok(Self { name: name.to_owned(), helpers, reads_mcp, engine })
     }
 
     /// Returns the names of the module's rules and functions, other than `deny`.
@@ -112,7 +128,9 @@ impl SiteModule {
     }
 
     /// Returns a denial, unless `deny` is empty.
-    fn evaluate(&mut self, input: &Value) -> Option<Decision> {
+    fn evaluate(&mut self, input: &Value, steps: NonZeroU32) -> Option<Decision> {
+        // A timer that has expired at its first check counts steps, so the outcome does not depend on the load.
+        self.engine.set_execution_timer_config(ExecutionTimerConfig { limit: Duration::ZERO, check_interval: steps });
         self.engine.set_input(input.clone());
 
         let failure = match self.engine.eval_rule(DENY_RULE.to_owned()) {
@@ -123,7 +141,7 @@ impl SiteModule {
             }
             Ok(_) => "`deny` is not a set".to_owned(),
             // regorus keeps only the text of an error inside a function.
-            Err(error) if error.to_string().contains("exceeded time limit") => format!("more than {MAX_STEPS} steps"),
+            Err(error) if error.to_string().contains("exceeded time limit") => format!("more than {steps} steps"),
             Err(error) => summarize(&error),
         };
 
@@ -140,6 +158,13 @@ impl SiteModule {
 
         Decision { site_message: Some(Arc::new(message)), ..Decision::deny(reason) }
     }
+}
+
+/// Returns a module's steps for each interpretation. They share the limit, because the client chooses their number.
+fn step_limit(input: &Input, interpretations: usize) -> NonZeroU32 {
+    let step_cost = 1 + input.path().unwrap_or_default().len() / PATH_BYTES_PER_STEP;
+    let steps = MAX_STEPS / (interpretations * step_cost);
+    u32::try_from(steps).ok().and_then(NonZeroU32::new).unwrap_or(NonZeroU32::MIN)
 }
 
 fn message_text(message: &Value) -> String {

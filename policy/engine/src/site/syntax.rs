@@ -157,12 +157,6 @@ pub(super) fn variable(expression: &Expr) -> Option<&str> {
     if let Expr::Var { span, .. } = expression { Some(span.text()) } else { None }
 }
 
-/// Returns the value of a quoted or raw string.
-pub(super) fn string_literal(expression: &Expr) -> Option<&str> {
-    let (Expr::String { value, .. } | Expr::RawString { value, .. }) = expression else { return None };
-    value.as_string().ok().map(|text| &**text)
-}
-
 /// Returns the variable with which a reference starts, or an empty string.
 pub(super) fn root(reference: &Expr) -> &str {
     match reference {
