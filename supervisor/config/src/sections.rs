@@ -225,8 +225,12 @@ fn parse_bundle_source(section: &mut Section<'_>) -> Option<BundleSource> {
         }
     }
 
-    // A plaintext URL is local, so the token never crosses a network unencrypted.
+    // Any local user could take over a loopback port.
     let token_file = section.optional_file("token_file");
+    let is_plaintext = url.as_ref().is_some_and(|url| matches!(url.transport, ServiceTransport::Plain { .. }));
+    if token_file.is_some() && is_plaintext {
+        section.reject("token_file", "would be sent in plaintext", "set url to an https:// or unix:// address");
+    }
 
     url.map(|url| BundleSource::Http(HttpSource { url, ca, client, token_file, poll_wait }))
 }

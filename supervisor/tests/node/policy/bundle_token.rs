@@ -48,13 +48,18 @@ fn sends_rotated_token() {
     let config = read_config(dir);
     let file_source = config.lines().find(|line| line.starts_with("bundle =")).unwrap();
     let source = format!("url = 'unix://{}:/b'\ntoken_file = '{}'", socket.display(), token_file.display());
-    fs::write(dir.join("token.toml"), config.replace(file_source, &source)).unwrap();
     let supervisor = |action| {
         let mut command = Command::new(supervisor_binary());
         command.args([action, "--config"]).arg(dir.join("token.toml"));
         command
     };
 
+    let plaintext = config.replace(file_source, "url = 'http://127.0.0.1:1/b'\ntoken_file = 'token'");
+    fs::write(dir.join("token.toml"), plaintext).unwrap();
+    let report = String::from_utf8(supervisor("check").output().unwrap().stderr).unwrap();
+    assert!(report.contains("plaintext"), "{report}");
+
+    fs::write(dir.join("token.toml"), config.replace(file_source, &source)).unwrap();
     let report = String::from_utf8(supervisor("check").output().unwrap().stderr).unwrap();
     assert!(report.contains("policy.token_file") && !report.contains("-secret"), "{report}");
 

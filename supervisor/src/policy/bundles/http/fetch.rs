@@ -38,8 +38,11 @@ pub(crate) struct BundleClient {
 impl BundleClient {
     pub(crate) fn new(source: &HttpSource, timing: &FetchTiming) -> Self {
         let HttpSource { url, ca, client, token_file, poll_wait } = source.clone();
+        // Bundles are signed, so the owner of a Unix socket only matters if it receives a token.
+        let uid = token_file.is_some().then(|| nix::unistd::geteuid().as_raw());
+
         Self {
-            service: RemoteService { url, ca, client, guard: None, uid: None },
+            service: RemoteService { url, ca, client, guard: None, uid },
             token_file,
             wait: poll_wait,
             timeout: timing.timeout,
