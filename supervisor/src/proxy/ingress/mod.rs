@@ -228,7 +228,7 @@ impl Ingress {
         let authenticated = conn.caller.identity.as_deref().map(policy_peer);
         let Some(peer) = authenticated.or_else(|| source.peer(self.dialer.endpoints())) else {
             conn.record.deny(Reason::NoClientCert);
-            Box::pin(unused::review_denial(&mut conn, &client.stream)).await;
+            Box::pin(unused::review_denial(&mut conn, port.protocol, &client.stream)).await;
             return client.refuse(Reason::NoClientCert).await;
         };
 
@@ -236,7 +236,7 @@ impl Ingress {
         let permit = match self.decider.decide(input, &mut conn.record) {
             Ok(permit) => permit,
             Err(reason) => {
-                Box::pin(unused::review_denial(&mut conn, &client.stream)).await;
+                Box::pin(unused::review_denial(&mut conn, port.protocol, &client.stream)).await;
                 return client.refuse(reason).await;
             }
         };

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use nova_audit::Reason;
+use nova_model::Protocol;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -23,8 +24,12 @@ pub(super) async fn wait_for_data(tcp: &TcpStream) -> Result<(), Reason> {
 }
 
 /// Corrects the record of a denied plaintext client that closes at once. Its address was denied before it could do so.
-pub(super) async fn review_denial(conn: &mut Identified, stream: &Stream) {
+pub(super) async fn review_denial(conn: &mut Identified, protocol: Protocol, stream: &Stream) {
     let Stream::Tcp(tcp) = stream else { return };
+    // The server of an opaque port may speak first, so even a silent client has been denied something.
+    if protocol == Protocol::Tcp {
+        return;
+    }
 
     let mut eviction = conn.endpoint.register_evictable(conn.caller.addr.map(|addr| addr.ip()));
     let result = tokio::select! {

@@ -7,7 +7,8 @@ use nix::sys::signal::Signal;
 use nova_testkit::{HTTPS_PORT, Node, NodeOptions, RAW_PORT, dial};
 use socket2::SockRef;
 
-const PORTS: [u16; 6] = [HTTPS_PORT, RAW_PORT, 9001, 9002, 9003, 9004];
+const PORTS: [u16; 4] = [HTTPS_PORT, 9001, 9002, 9003];
+const OPAQUE_PORTS: [u16; 2] = [RAW_PORT, 9004];
 const RULES: &str = "
   - {id: mixed, tenant: t, from: {cidr: NET.96/28}, to: {workload: service-a, port: mixed}}
   - {id: mixed-raw, tenant: t, from: {cidr: NET.96/28}, to: {workload: service-a, port: mixed-raw}}
@@ -36,10 +37,12 @@ fn tcp_check_is_not_a_denial() {
     assert!(metrics.contains(r#"verdict="unused""#), "{metrics}");
     assert!(!metrics.contains("nova_denials_total{") && !metrics.contains(r#"reason="closed""#), "{metrics}");
 
-    // One byte makes it a denial, and so does waiting for the server.
+    // One byte makes it a denial, and so does a port whose server may speak first.
     for port in PORTS {
         let _ = connect(port).write_all(b"x");
     }
-    let _silent = connect(RAW_PORT);
-    node.expect_records(PORTS.len() + 1, &[("kind", "connection"), ("verdict", "deny")]);
+    for port in OPAQUE_PORTS {
+        drop(connect(port));
+    }
+    node.expect_records(PORTS.len() + OPAQUE_PORTS.len(), &[("kind", "connection"), ("verdict", "deny")]);
 }
