@@ -141,3 +141,16 @@ fn pushes_to_late_guest_and_stops_it() {
     assert_exit(spawn(dir, "guest stop --socket v.sock", &config), 0, "stopping\n");
     wait_until("the app receives SIGTERM", || dir.join("stopped").exists());
 }
+
+#[test]
+fn derives_ticket() {
+    let image = format!("sha256:{:064}", 1);
+    let ticket = |image: &str| spawn(Path::new("/"), &format!("guest ticket {image}"), &json!({"boot_token": TOKEN}));
+
+    assert_exit(
+        ticket(&image),
+        0,
+        &format!("{image}/e9880766c957f614f98055a2203a712799bd380dd31732c6e9796f3e0adb7f10\n"),
+    );
+    assert_exit(ticket("latest"), 2, "sha256");
+}

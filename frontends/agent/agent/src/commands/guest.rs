@@ -14,9 +14,10 @@ use nova_kata::push::{PushOutcome, push};
 use nova_kata::shim::{DEFAULT_SHIM_DIRS, GuestLocation, MIN_GUEST_CID, ShimError};
 use nova_proto::guest::token_hex;
 use nova_proto::hello::HelloKind;
-use nova_proto::ids::BootToken;
+use nova_proto::ids::{BootToken, ImageDigest};
 use nova_proto::link::{HOST_PORT, STOP_PORT, SYSCALL_PORT};
 use nova_proto::push::MAX_CONFIG_LEN;
+use nova_proto::syscalls::ticket::Ticket;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -37,6 +38,9 @@ pub enum GuestCommand {
     /// Ask a guest to stop its app, with its guest.json on standard input
     #[command(after_help = "Exit codes: 0 stopping, 2 bad input, 3 rejected, 4 unreachable")]
     Stop(RequestOptions),
+    /// Print a container's syscall ticket, with its guest.json on standard input
+    #[command(after_help = "Exit codes: 0 ok, 2 bad input")]
+    Ticket(TicketOptions),
 }
 
 /// Options of `nova-agent guest locate`.
@@ -85,6 +89,16 @@ pub struct RequestOptions {
     json: bool,
 }
 
+/// Options of `nova-agent guest ticket`.
+#[derive(Debug, Args)]
+pub struct TicketOptions {
+    /// Digest of the container's image, as sha256:HEX
+    image: ImageDigest,
+    /// Print the result as a JSON object
+    #[arg(long)]
+    json: bool,
+}
+
 /// The keys of `guest.json` that the host needs. The guest validates the others.
 #[derive(Deserialize)]
 struct HostKeys {
@@ -116,6 +130,7 @@ impl GuestCommand {
             Self::Locate(options) => locate(&options).await,
             Self::Push(options) => push_config(&options).await,
             Self::Stop(options) => stop(&options).await,
+            Self::Ticket(options) => print_ticket(options),
         }
     }
 }
@@ -225,6 +240,15 @@ async fn send_stop(location: &GuestLocation, token: BootToken) -> Result<(), Dia
     let pinned = location.pin(STOP_PORT).map_err(DialError::Transport)?;
     open(&pinned.address, token, HelloKind::Stop, String::new()).await?;
     Ok(())
+}
+
+fn print_ticket(options: TicketOptions) -> Result<ExitCode, CliError> {
+    let keys = parse_keys(&read_config()?)?;
+    let ticket = Ticket::derive(keys.boot_token, options.image).to_string();
+
+    let text = if options.json { json!({"ticket": ticket}).to_string() } else { ticket };
+    print(&(text + "\n"))?;
+    Ok(ExitCode::SUCCESS)
 }
 
 fn read_config() -> Result<Vec<u8>, CliError> {
