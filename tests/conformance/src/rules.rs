@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use strum::VariantArray;
 
-/// A protocol rule that node agents must follow, in pod lifecycle order. `docs/node/protocol.md` describes each one.
+/// A protocol rule that node agents must follow, in pod lifecycle order. `docs/reference/control-protocol.md` describes each one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, VariantArray)]
 #[serde(rename_all = "snake_case")]
 pub enum Rule {
@@ -198,12 +198,12 @@ mod tests {
 
     #[test]
     fn documents_every_rule() {
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/node/protocol.md");
+        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/control-protocol.md");
         let page = std::fs::read_to_string(page).unwrap();
         for rule in Rule::VARIANTS {
             let name = serde_json::to_value(rule).unwrap();
             let name = name.as_str().unwrap();
-            assert!(page.contains(&format!("| `{name}` |")), "{name} is not in docs/node/protocol.md");
+            assert!(page.contains(&format!("| `{name}` |")), "{name} is not in docs/reference/control-protocol.md");
         }
     }
 }

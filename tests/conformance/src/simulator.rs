@@ -52,6 +52,7 @@ pub(crate) struct Simulator<'a> {
     last_message: Instant,
     /// Time of the last connect or disconnect.
     last_step: Instant,
+    has_prompted: bool,
 }
 
 impl<'a> Simulator<'a> {
@@ -71,6 +72,7 @@ impl<'a> Simulator<'a> {
             start: now,
             last_message: now,
             last_step: now,
+            has_prompted: false,
         }
     }
 
@@ -78,6 +80,7 @@ impl<'a> Simulator<'a> {
     pub(crate) async fn run(mut self) -> anyhow::Result<Vec<Verdict>> {
         let deadline = self.start + Duration::from_secs(self.options.seconds);
         self.connect(0).await?;
+        eprintln!("connected; place a pod, and leave it unchanged while the scenarios run");
 
         while Instant::now() < deadline && !self.is_finished() {
             let idle_at = deadline.min(Instant::now() + IDLE_THRESHOLD);
@@ -195,13 +198,21 @@ impl<'a> Simulator<'a> {
 
         self.checker.check_live_slots();
         match self.steps.pop_front() {
-            None => {}
+            None => self.prompt_for_changes(),
             Some(Step::Connect(slot)) => self.connect_or_retry(slot).await,
             Some(Step::Disconnect(slot)) => self.disconnect(slot, None),
             Some(Step::Reconnect(slot)) => {
                 self.disconnect(slot, None);
                 self.connect_or_retry(slot).await;
             }
+        }
+    }
+
+    /// Tells the user, once, that a change to a pod can no longer be mistaken for the effect of a reconnect.
+    fn prompt_for_changes(&mut self) {
+        if !self.has_prompted {
+            self.has_prompted = true;
+            eprintln!("now restart a pod, and then replace it with another at the same address");
         }
     }
 }
