@@ -31,6 +31,7 @@ jobs:
           - node-vm
           - two-nodes
           - package
+          - platform
           - kvm
           - arm64
           - mutations

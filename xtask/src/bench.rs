@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::stage::Stage;
 use crate::tools::{ToolSet, pinned};
-use crate::{lint, paths, report, setup};
+use crate::{layout, lint, paths, report, setup};
 
 /// Arguments of `cargo xtask bench`.
 #[derive(clap::Args)]
@@ -95,7 +95,7 @@ fn lab(args: &Args, suite: Option<&str>) -> anyhow::Result<ExitCode> {
         // The compiler needs opa-wasm as well, to test the bundles for that engine.
         let programs = ["nova-supervisor", "nova-policy"];
         let mut build = paths::cargo();
-        build.args(["build", "--profile=production", lint::WASM]);
+        build.args(["build", "--profile=production", layout::WASM]);
 
         for program in programs {
             build.args(["--package", program]);
@@ -236,7 +236,7 @@ fn failover(args: &Args) -> anyhow::Result<ExitCode> {
 fn enforce_budgets(args: &Args, target: &str, scenarios: &[&str]) -> anyhow::Result<ExitCode> {
     ensure!(!args.json && (args.seconds, args.rounds) == (None, None), "this benchmark supports only --case");
     let mut cargo = paths::cargo();
-    cargo.args(["test", "--workspace", lint::WASM, lint::WITH_CLIPPY, target, "--no-fail-fast"]);
+    cargo.args(["test", "--workspace", layout::WASM, lint::WITH_CLIPPY, target, "--no-fail-fast"]);
     cargo.envs(Stage::default().env()?).env("NOVA_BENCH", "1");
     cargo.args(["--", "--include-ignored", "--nocapture", "--test-threads=1"]);
     let status = cargo.args(args.case.as_deref().map_or(scenarios.to_vec(), |case| vec![case])).status()?;

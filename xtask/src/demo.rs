@@ -57,7 +57,7 @@ fn prepare_node(args: &Args) -> anyhow::Result<Command> {
 
 fn prepare_local() -> anyhow::Result<Command> {
     setup::install(&[Namespaces, Lab, Microvm, Nova, LocalDemo])?;
-    debug_build::run(layout::own_programs().chain(["nova-lab"]), &["demo"])?;
+    debug_build::run(layout::Contents::Basic.own_programs().chain(["nova-lab"]), &["demo"])?;
 
     let mut demo = Command::new(paths::target_dir()?.join("debug/examples/demo"));
     demo.envs(Stage::default().env()?);

@@ -8,6 +8,7 @@ use anyhow::{Context, ensure};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{AccessFlags, access, geteuid};
 
+use crate::layout::Contents;
 use crate::tools::ToolSet;
 use crate::{apparmor, layout, paths, report, setup, sudo};
 
@@ -22,6 +23,12 @@ pub(crate) struct Args {
     /// Install unoptimized programs, which build faster
     #[arg(long)]
     debug: bool,
+    /// Add everything for your own node agent, and the opa-wasm engine
+    ///
+    /// That is nova-conform, nova-cni, the protos, schemas, OVS and Kata files, alerts, the dashboard and an example.
+    /// An installation that has them keeps them when it is upgraded.
+    #[arg(long)]
+    platform: bool,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
@@ -51,17 +58,22 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
     setup::install(&TOOL_SETS)?;
     let profile = if args.debug { "dev" } else { "from-source" };
-    layout::build(profile, &[])?;
-    let programs = layout::programs(profile)?;
+
+    // An upgrade must not leave old tools behind, or take the Wasm engine from a node that uses it.
+    let is_platform = args.platform || lib.join("nova-conform").exists();
+    let contents = if is_platform { Contents::Platform } else { Contents::Basic };
+
+    layout::build(contents, profile)?;
+    let programs = layout::programs(contents, profile)?;
     let is_upgrade = lib.join("nova").exists();
 
     let description = format!("installing into {}", prefix.display());
     if needs_sudo {
         // The password may have expired during the build.
         require_sudo(&prefix)?;
-        report::step(&description, || install_with_sudo(&programs, &prefix))?;
+        report::step(&description, || install_with_sudo(contents, &programs, &prefix))?;
     } else {
-        report::step(&description, || layout::install(&programs, &prefix, &prefix))?;
+        report::step(&description, || layout::install(contents, &programs, &prefix, &prefix))?;
     }
 
     if needs_profile {
@@ -94,9 +106,9 @@ fn require_sudo(prefix: &Path) -> anyhow::Result<()> {
 }
 
 /// Prepares the files as this user, so that root only copies them.
-fn install_with_sudo(programs: &[PathBuf], prefix: &Path) -> anyhow::Result<()> {
+fn install_with_sudo(contents: Contents, programs: &[PathBuf], prefix: &Path) -> anyhow::Result<()> {
     let staged = tempfile::tempdir()?;
-    layout::install(programs, staged.path(), prefix)?;
+    layout::install(contents, programs, staged.path(), prefix)?;
 
     let archive = tempfile::NamedTempFile::new()?;
     let mut pack = Command::new("tar");

@@ -59,7 +59,7 @@ pub(crate) fn prepare(subcommand: &str, needs: &[ToolSet], with_spire: bool) -> 
         setup::install(&[ToolSet::Spire])?;
     }
 
-    let node_programs = layout::own_programs().filter(|program| *program != "nova");
+    let node_programs = layout::Contents::Basic.own_programs().filter(|program| *program != "nova");
     debug_build::run(node_programs.chain(["nova-lab", "nova-scenario"]), &[])?;
 
     let mut scenario = Command::new(paths::target_dir()?.join("debug/nova-scenario"));

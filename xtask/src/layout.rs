@@ -11,6 +11,13 @@
 //! share/nova-runtime/apparmor           the profile that apparmor.sh installs
 //! share/nova-runtime/etc                the sample of /etc/nova
 //! ```
+//!
+//! [`Contents::Platform`] adds:
+//!
+//! ```text
+//! bin/nova-conform, lib/nova/{nova-conform,nova-cni}
+//! share/nova-runtime/{proto,schemas,ovs,kata,observability,nginx,examples/node-agent}
+//! ```
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -27,8 +34,11 @@ use crate::{paths, report};
 
 pub(crate) const DOC_DIR: &str = "share/doc/nova-runtime";
 pub(crate) const SAMPLE_DIR: &str = "share/nova-runtime/etc";
-pub(crate) const PACKAGES: [&str; 6] =
+const PACKAGES: [&str; 6] =
     ["nova-relay", "nova-agent", "nova-supervisor", "nova-syscall-supervisor", "nova-policy", "nova-cli"];
+const PLATFORM_PACKAGES: [&str; 2] = ["nova-conformance", "nova-kata"];
+/// The features of a release, which CI both lints and tests.
+pub(crate) const WASM: &str = "--features=nova-supervisor/wasm,nova-policy/wasm";
 pub(crate) const GUEST_PROGRAMS: [&str; 3] = ["nova-init", "nova-relay", "nova-shim"];
 /// Host programs besides `nova`, with the summaries of their manual pages.
 const NODE_PROGRAMS: [(&str, &str); 4] = [
@@ -37,6 +47,20 @@ const NODE_PROGRAMS: [(&str, &str); 4] = [
     ("nova-supervisor", "authorize and proxy the traffic of a node's workloads"),
     ("nova-syscall-supervisor", "decide the system calls of a node's workloads"),
 ];
+const CONFORM: (&str, &str) = ("nova-conform", "check that a node agent follows the control protocol");
+/// Directories of the repository, and their names in `share/nova-runtime`.
+const PLATFORM_DIRS: [(&str, &str); 6] = [
+    ("deploy/kata", "kata"),
+    ("deploy/nginx", "nginx"),
+    ("deploy/observability", "observability"),
+    ("deploy/ovs", "ovs"),
+    ("docs/schemas", "schemas"),
+    ("examples/node-agent", "examples/node-agent"),
+];
+/// The outputs of the example's `build.sh`, which a checkout may contain.
+const EXAMPLE_OUTPUTS: [&str; 3] = ["bin", "novalet", "supervisorv1"];
+/// The protocols that a platform implements. The directory's third file is SPIRE's.
+const PROTOS: [&str; 2] = ["control.proto", "node.proto"];
 /// Files in `deploy` and their destinations. They are written for the prefix `/usr`.
 const SYSTEMD_FILES: [(&str, &str); 6] = [
     ("systemd/nova-agent.service", "lib/systemd/system/nova-agent.service"),
@@ -65,31 +89,65 @@ const MODULE_PREFIXES: [&str; 8] = [
     "kernel/net/vmw_vsock/",
 ];
 
+/// The extent of an installation.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Contents {
+    /// `nova`, and a node under `nova-agent`.
+    Basic,
+    /// Also the tools and files for a platform's own node agent, and the opa-wasm engine. Releases have these.
+    Platform,
+}
+
+impl Contents {
+    /// Returns the Cargo packages of the programs.
+    pub(crate) fn packages(self) -> Vec<&'static str> {
+        match self {
+            Self::Basic => PACKAGES.to_vec(),
+            Self::Platform => [&PACKAGES[..], &PLATFORM_PACKAGES].concat(),
+        }
+    }
+
+    /// Returns the names of the programs that [`build`] produces.
+    pub(crate) fn own_programs(self) -> impl Iterator<Item = &'static str> {
+        let cni_plugin = (self == Self::Platform).then_some("nova-cni");
+        GUEST_PROGRAMS.into_iter().chain(self.commands()).chain(cni_plugin)
+    }
+
+    /// Returns the programs that are linked into `bin`.
+    pub(crate) fn commands(self) -> impl Iterator<Item = &'static str> {
+        self.node_programs().map(|(name, _)| name).chain(["nova"])
+    }
+
+    fn node_programs(self) -> impl Iterator<Item = (&'static str, &'static str)> {
+        let conform = (self == Self::Platform).then_some(CONFORM);
+        NODE_PROGRAMS.into_iter().chain(conform)
+    }
+}
+
 /// Builds nova's own programs.
-pub(crate) fn build(profile: &str, cargo_args: &[&str]) -> anyhow::Result<()> {
+pub(crate) fn build(contents: Contents, profile: &str) -> anyhow::Result<()> {
     let mut cargo = paths::cargo();
-    cargo.args(["build", "--locked", "--profile", profile]).args(cargo_args);
-    cargo.args(PACKAGES.iter().flat_map(|package| ["-p", package]));
+    cargo.args(["build", "--locked", "--profile", profile]);
+    cargo.args(contents.packages().into_iter().flat_map(|package| ["-p", package]));
+    if contents == Contents::Platform {
+        cargo.arg(WASM);
+    }
+
     report::build("building nova", &mut cargo).map(drop)
 }
 
-/// Returns the names of the programs that [`build`] produces.
-pub(crate) fn own_programs() -> impl Iterator<Item = &'static str> {
-    GUEST_PROGRAMS.into_iter().chain(commands())
-}
-
 /// Returns the paths of all programs in `lib/nova`, as built with `profile`.
-pub(crate) fn programs(profile: &str) -> anyhow::Result<Vec<PathBuf>> {
+pub(crate) fn programs(contents: Contents, profile: &str) -> anyhow::Result<Vec<PathBuf>> {
     let dir = paths::profile_dir(profile)?;
-    let own = own_programs().map(|program| dir.join(program));
+    let own = contents.own_programs().map(|program| dir.join(program));
     Ok([VHOST.program()?, VIRTIOFSD.program()?].into_iter().chain(own).collect())
 }
 
 /// Writes an installation of `programs` into `root`. Its systemd units expect to find it at `prefix`.
-pub(crate) fn install(programs: &[PathBuf], root: &Path, prefix: &Path) -> anyhow::Result<()> {
+pub(crate) fn install(contents: Contents, programs: &[PathBuf], root: &Path, prefix: &Path) -> anyhow::Result<()> {
     let source = paths::root();
     let lib = root.join("lib/nova");
-    install_programs(programs, &kernel::install(Arch::HOST)?, root)?;
+    install_programs(contents, programs, &kernel::install(Arch::HOST)?, root)?;
     for script in SCRIPTS.map(Path::new) {
         copy(&source.join("deploy").join(script), &lib.join(script.file_name().unwrap_or_default()), 0o755)?;
     }
@@ -98,8 +156,7 @@ pub(crate) fn install(programs: &[PathBuf], root: &Path, prefix: &Path) -> anyho
     copy(&lib.join("nova-init"), &lib.join("prestart/nova-init"), 0o755)?;
 
     for (from, to) in SYSTEMD_FILES {
-        let text = fs::read_to_string(source.join("deploy").join(from)).with_context(|| from.to_owned())?;
-        write(&root.join(to), &text.replace("/usr/lib/nova", &prefix.join("lib/nova").to_string_lossy()))?;
+        relocate(&source.join("deploy").join(from), &root.join(to), prefix)?;
     }
 
     copy(&source.join("deploy/apparmor/nova-runtime"), &root.join("share/nova-runtime/apparmor/nova-runtime"), 0o644)?;
@@ -111,11 +168,20 @@ pub(crate) fn install(programs: &[PathBuf], root: &Path, prefix: &Path) -> anyho
         copy(&source.join(file), &root.join(DOC_DIR).join(file), 0o644)?;
     }
 
-    install_help(root)
+    if contents == Contents::Platform {
+        install_platform_files(&root.join("share/nova-runtime"), prefix)?;
+    }
+
+    install_help(contents, root)
 }
 
 /// Writes the part of an installation that `nova` needs to run. It may be for another architecture.
-pub(crate) fn install_programs(programs: &[PathBuf], kernel: &Kernel, root: &Path) -> anyhow::Result<()> {
+pub(crate) fn install_programs(
+    contents: Contents,
+    programs: &[PathBuf],
+    kernel: &Kernel,
+    root: &Path,
+) -> anyhow::Result<()> {
     let lib = root.join("lib/nova");
     install_kernel(&kernel.image, &kernel.modules, &lib.join("kernel"))?;
 
@@ -123,23 +189,50 @@ pub(crate) fn install_programs(programs: &[PathBuf], kernel: &Kernel, root: &Pat
         copy(program, &lib.join(program.file_name().unwrap_or_default()), 0o755)?;
     }
 
-    for name in commands() {
+    for name in contents.commands() {
         replace(&root.join("bin").join(name), |temporary| symlink(format!("../lib/nova/{name}"), temporary))?;
     }
 
     Ok(())
 }
 
-/// Returns the programs that are linked into `bin`.
-pub(crate) fn commands() -> impl Iterator<Item = &'static str> {
-    NODE_PROGRAMS.into_iter().map(|(name, _)| name).chain(["nova"])
+fn install_platform_files(share: &Path, prefix: &Path) -> anyhow::Result<()> {
+    let source = paths::root();
+    for name in PROTOS {
+        copy(&source.join("proto/proto").join(name), &share.join("proto").join(name), 0o644)?;
+    }
+
+    for (from, to) in PLATFORM_DIRS {
+        for path in files(&source.join(from))? {
+            let is_output = EXAMPLE_OUTPUTS.iter().any(|output| path.starts_with(output));
+            if !is_output {
+                relocate(&source.join(from).join(&path), &share.join(to).join(&path), prefix)?;
+            }
+        }
+    }
+
+    Ok(())
+}
+
+/// Copies a text file that was written for the prefix `/usr`. A script stays executable.
+fn relocate(from: &Path, to: &Path, prefix: &Path) -> anyhow::Result<()> {
+    let mut text = fs::read_to_string(from).with_context(|| format!("failed to read {}", from.display()))?;
+    for dir in ["lib/nova", "share/nova-runtime", DOC_DIR] {
+        text = text.replace(&format!("/usr/{dir}"), &prefix.join(dir).to_string_lossy());
+    }
+
+    let mode = if text.starts_with("#!") { 0o755 } else { 0o644 };
+    replace(to, |temporary| {
+        fs::write(temporary, &text)?;
+        fs::set_permissions(temporary, Permissions::from_mode(mode))
+    })
 }
 
 /// Generates the manual pages and shell completions with the installed programs.
-fn install_help(root: &Path) -> anyhow::Result<()> {
+fn install_help(contents: Contents, root: &Path) -> anyhow::Result<()> {
     let lib = root.join("lib/nova");
     let pages = root.join("share/man/man1");
-    for (name, summary) in NODE_PROGRAMS {
+    for (name, summary) in contents.node_programs() {
         let page = report::quiet(Command::new("help2man").args(["--no-info", "--name", summary]).arg(lib.join(name)))?;
         write(&pages.join(format!("{name}.1")), &page)?;
     }
@@ -225,6 +318,16 @@ fn replace(path: &Path, create: impl FnOnce(&Path) -> std::io::Result<()>) -> an
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn kata_files_follow_prefix() -> anyhow::Result<()> {
+        let share = tempfile::tempdir()?;
+        install_platform_files(share.path(), Path::new("/opt/x"))?;
+
+        let settings = fs::read_to_string(share.path().join("kata/10-nova.toml"))?;
+        assert!(settings.contains("/opt/x/lib/nova") && !settings.contains("/usr/lib/nova"), "{settings}");
+        Ok(())
+    }
 
     #[test]
     fn replaces_kernel_without_changing_open_files() -> anyhow::Result<()> {

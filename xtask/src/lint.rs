@@ -7,11 +7,9 @@ use anyhow::{Context, ensure};
 use serde::Deserialize;
 
 use self::Verdict::{NotRun, Passed};
+use crate::layout::WASM;
 use crate::tools::pinned::{ACTIONLINT, BUNDLED, DENY};
 use crate::{layout, paths, report};
-
-/// The feature set that CI both lints and tests.
-pub(crate) const WASM: &str = "--features=nova-supervisor/wasm,nova-policy/wasm";
 
 /// Compiles the workspace's crates with `clippy-driver`, so that one build yields both the tests and the lints.
 /// `cargo clippy` shares no library with a build, and would analyze every crate and dependency a second time.

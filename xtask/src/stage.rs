@@ -12,7 +12,7 @@ use crate::paths;
 use crate::tools::pinned::{CONTAINERD, COREDNS, HELM, KUBECTL, KUBERNETES, Pinned, SPIRE, VHOST};
 use crate::tools::{TOOLS, Tool, apt, kernel};
 
-/// Builds besides the current one. Only the slowest tests use them.
+/// Builds besides the current one. Each is made only if a selected test uses it.
 #[derive(Default)]
 pub(crate) struct Stage {
     /// The supervisor of the latest release.

@@ -15,7 +15,8 @@ use strum::VariantNames;
 use crate::source::{document as read, root};
 
 /// Binaries used in the documentation. xtask checks its own commands.
-const PROGRAMS: [&str; 8] = [
+const PROGRAMS: [&str; 9] = [
+    "nova-conform",
     "nova-supervisor",
     "nova-syscall-supervisor",
     "nova-policy",
@@ -93,13 +94,6 @@ fn node_tutorial_runs() {
 #[ignore = "needs user namespaces and lab tools"]
 fn ghostunnel_guide_runs() {
     run_guide(&code_blocks(&read("docs/node/ghostunnel.md"), "sh").concat());
-}
-
-#[test]
-#[ignore = "needs user namespaces and lab tools"]
-fn own_agent_guide_runs() {
-    let stdout = run_guide(&code_blocks(&read("docs/node/protocol.md"), "sh").concat());
-    assert!(stdout.contains("passed") && !stdout.contains("not exercised"), "{stdout}");
 }
 
 #[test]

@@ -17,6 +17,7 @@ mod machine;
 mod node_vm;
 mod ordinary_user;
 mod package;
+mod platform;
 mod scenario;
 mod schemas;
 mod source;

@@ -12,6 +12,7 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, ensure};
 
 use crate::claims::{self, Topic};
+use crate::layout::Contents;
 use crate::tools::pinned::MDBOOK;
 use crate::{debug_build, layout, paths, report};
 
@@ -32,7 +33,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let programs = if let Some(dir) = &args.programs {
         dir.clone()
     } else {
-        debug_build::run(layout::own_programs(), &[])?;
+        debug_build::run(Contents::Platform.own_programs(), &[])?;
         paths::profile_dir("dev")?
     };
 
@@ -60,7 +61,7 @@ fn write_source(programs: &Path, source: &Path) -> anyhow::Result<()> {
 }
 
 fn add_commands(programs: &Path, source: &Path) -> anyhow::Result<()> {
-    let mut names: Vec<_> = layout::commands().collect();
+    let mut names: Vec<_> = Contents::Platform.commands().collect();
     names.sort_unstable();
 
     let mut entries = COMMANDS_ENTRY.to_owned();
@@ -91,7 +92,7 @@ mod tests {
     #[test]
     fn adds_generated_pages() -> anyhow::Result<()> {
         let programs = tempfile::tempdir()?;
-        for name in layout::commands() {
+        for name in Contents::Platform.commands() {
             std::os::unix::fs::symlink("/bin/bash", programs.path().join(name))?;
         }
 

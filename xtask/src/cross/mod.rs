@@ -9,6 +9,7 @@ use nix::sys::stat::{Mode, umask};
 
 use crate::arch::Arch;
 use crate::dist::images;
+use crate::layout::Contents;
 use crate::tools::cache::Entry;
 use crate::tools::kernel;
 use crate::tools::pinned::VHOST;
@@ -34,7 +35,7 @@ pub(crate) fn installation() -> anyhow::Result<PathBuf> {
 
     let root = paths::work_dir("arm64-installation")?;
     fs::remove_dir_all(&root)?;
-    layout::install_programs(&programs, &kernel, &root)?;
+    layout::install_programs(Contents::Basic, &programs, &kernel, &root)?;
 
     for program in &programs {
         toolchain.strip(&root.join("lib/nova").join(program.file_name().unwrap_or_default()))?;
@@ -58,14 +59,14 @@ impl Toolchain {
         let target_dir = paths::work_dir("arm64-target")?;
         let mut cargo = self.cargo("build");
         cargo.arg("--target-dir").arg(&target_dir);
-        cargo.args(layout::PACKAGES.iter().flat_map(|package| ["-p", package]));
+        cargo.args(Contents::Basic.packages().into_iter().flat_map(|package| ["-p", package]));
         report::build("building nova for arm64", &mut cargo)?;
 
         let dir = target_dir.join(TARGET).join("debug");
         for name in layout::GUEST_PROGRAMS {
             images::ensure_static(&dir.join(name))?;
         }
-        Ok(layout::own_programs().map(|name| dir.join(name)).collect())
+        Ok(Contents::Basic.own_programs().map(|name| dir.join(name)).collect())
     }
 
     fn build_vsock_backend(&self) -> anyhow::Result<PathBuf> {

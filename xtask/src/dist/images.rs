@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::oci::{Entry, ImageLayout, write_tar};
 use crate::arch::Arch;
-use crate::{lint, paths, report};
+use crate::{layout, paths, report};
 
 const BIN_DIR: &str = "usr/local/bin";
 const CA_ROOTS: &str = "etc/ssl/certs/ca-certificates.crt";
@@ -84,7 +84,7 @@ pub(crate) fn build(profile: &str) -> anyhow::Result<()> {
 /// Returns cargo's arguments for the images' packages and features. The controller needs opa-wasm as the supervisor
 /// does, because it tests each bundle before publishing it.
 fn package_args() -> impl Iterator<Item = &'static str> {
-    packages().flat_map(|package| ["--package", package]).chain([lint::WASM])
+    packages().flat_map(|package| ["--package", package]).chain([layout::WASM])
 }
 
 /// Returns the packages that have a program in an image.

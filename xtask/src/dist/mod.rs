@@ -20,6 +20,7 @@ use sha2::{Digest, Sha256};
 use self::pgo::OptimizedSupervisors;
 use self::third_party::Inventory;
 use crate::arch::Arch;
+use crate::layout::Contents;
 use crate::lint::{self, Verdict};
 use crate::tools::ToolSet;
 use crate::tools::pinned::HELM;
@@ -130,16 +131,17 @@ pub(crate) fn package(profile: &str, programs: &Programs, output: &Path) -> anyh
     for name in images::names() {
         fs::rename(output.join(format!("{name}.tar")), output.join(image_archive(name, Arch::HOST)))?;
     }
-    programs.prepare(profile, |profile| layout::build(profile, &[lint::WASM]))?;
+    programs.prepare(profile, |profile| layout::build(Contents::Platform, profile))?;
 
-    let programs = report::step("stripping the programs", || strip(&layout::programs(profile)?, &work))?;
+    let programs =
+        report::step("stripping the programs", || strip(&layout::programs(Contents::Platform, profile)?, &work))?;
     let inventory = report::step("listing third-party code", Inventory::read)?;
     let sbom = output.join(format!("{}.cdx.json", platform_name(Arch::HOST)));
     let notices = inventory.notices()?;
     report::step("writing the SBOM", || inventory.write_sbom(&work.join("sbom"), &sbom))?;
 
     let install = |root: &Path, prefix: &str| {
-        layout::install(&programs, root, Path::new(prefix))?;
+        layout::install(Contents::Platform, &programs, root, Path::new(prefix))?;
         anyhow::Ok(fs::write(root.join(layout::DOC_DIR).join("THIRD-PARTY"), &notices)?)
     };
 
@@ -175,8 +177,8 @@ pub(crate) fn unpacked(profile: &str) -> anyhow::Result<PathBuf> {
         fs::remove_dir_all(&root)?;
     }
 
-    let programs = strip(&layout::programs(profile)?, &work)?;
-    layout::install(&programs, &root, Path::new("/usr/local"))?;
+    let programs = strip(&layout::programs(Contents::Platform, profile)?, &work)?;
+    layout::install(Contents::Platform, &programs, &root, Path::new("/usr/local"))?;
     Ok(root)
 }
 

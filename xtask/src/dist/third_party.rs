@@ -13,7 +13,7 @@ use super::{NAME, VERSION, images};
 use crate::arch::Arch;
 use crate::tools::kernel;
 use crate::tools::pinned::{BUNDLED, SYFT};
-use crate::{layout, lint, paths, report};
+use crate::{layout, paths, report};
 
 const NOTICE_PREFIXES: [&str; 5] = ["COPYING", "COPYRIGHT", "LICENCE", "LICENSE", "NOTICE"];
 
@@ -30,8 +30,8 @@ struct Project {
 
 impl Inventory {
     pub(super) fn read() -> anyhow::Result<Self> {
-        let packages = layout::PACKAGES.into_iter().chain(images::packages());
-        let args: Vec<_> = packages.flat_map(|package| ["--package", package]).chain([lint::WASM]).collect();
+        let packages = layout::Contents::Platform.packages().into_iter().chain(images::packages());
+        let args: Vec<_> = packages.flat_map(|package| ["--package", package]).chain([layout::WASM]).collect();
         let mut projects = vec![Project::read(NAME, paths::root(), &args)?];
         for tool in BUNDLED {
             projects.push(Project::read(tool.name, tool.crate_source()?, &[])?);

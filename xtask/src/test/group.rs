@@ -7,8 +7,8 @@ use anyhow::Context;
 use super::prerequisites::HostRequirement::{self, Root, UserNamespaces};
 use super::prerequisites::{Prerequisite, Tier};
 use crate::tools::ToolSet::{
-    self, Agents, Arm64, Cluster, Dist, Docker, Images, Interop, Kubernetes, Kvm, Lab, Memcheck, Microvm, Namespaces,
-    Nova, Registry, Spire, Switch, Systemd,
+    self, Agents, Arm64, Cluster, Dist, Docker, Images, Installation, Interop, Kubernetes, Kvm, Lab, Memcheck, Microvm,
+    Namespaces, Nova, Registry, Spire, Switch, Systemd,
 };
 
 /// The package of the whole-system tests, which has a module for each front end.
@@ -39,7 +39,8 @@ pub(super) const SUITES: &[Group] = &[
     suite("containment", Tier::All, &[Root], &[Namespaces, Lab, Microvm]),
     suite("node-vm",     Tier::All, &[Root], &[Namespaces, Lab, Microvm]),
     suite("two-nodes",   Tier::All, &[Root], &[Namespaces, Lab, Interop, Spire, Kubernetes, Cluster]),
-    suite("package",     Tier::All, &[Root, UserNamespaces], &[Namespaces, Lab, Microvm, Nova, Dist, Systemd]),
+    suite("package",     Tier::All, &[Root, UserNamespaces], &[Namespaces, Lab, Microvm, Nova, Dist, Systemd, Installation]),
+    suite("platform",    Tier::All, &[Root], &[Namespaces, Lab, Interop, Microvm, Nova, Spire, Switch, Installation]),
     suite("kvm",         Tier::All, &[Root], &[Microvm, Nova, Kvm]),
     suite("arm64",       Tier::All, &[Root], &[Microvm, Arm64]),
     suite("mutations",   Tier::All, &[Root, UserNamespaces], &[Namespaces, Lab, Interop, Microvm, Nova, Registry]),

@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::group::{Group, SUITES};
 use super::prerequisites::{self, Prerequisite, Tier};
+use crate::tools::ToolSet;
 use crate::{paths, report};
 
 /// The supervisor's test binary that tests the library in process.
@@ -30,6 +31,10 @@ impl Test {
     /// Returns the lowest tier that runs it.
     pub(super) fn tier(&self) -> Tier {
         self.needs.iter().map(|need| need.tier).fold(Tier::Default, Tier::max)
+    }
+
+    pub(super) fn needs_tools(&self, set: ToolSet) -> bool {
+        self.needs.iter().any(|need| need.tools.contains(&set))
     }
 
     /// Applies its `#[ignore]` reason: `SUITE: REMARK`, or a list of prerequisites.

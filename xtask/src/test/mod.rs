@@ -28,12 +28,12 @@ use crate::dist::images;
 use crate::stage::Stage;
 use crate::tools::ToolSet;
 use crate::tools::pinned::NEXTEST;
-use crate::{claims, cross, dist, fuzz, lint, paths, report, setup};
+use crate::{claims, cross, dist, fuzz, layout, lint, paths, report, setup};
 
 /// Duration of each fuzz target in `--all`.
 pub(crate) const FUZZ_SECONDS: u64 = 10;
 /// Cargo's arguments for `--ci` and `--all`.
-const CI_BUILD: &[&str] = &["--workspace", lint::WASM, lint::WITH_CLIPPY];
+const CI_BUILD: &[&str] = &["--workspace", layout::WASM, lint::WITH_CLIPPY];
 
 /// Arguments of `cargo xtask test`.
 #[derive(clap::Args)]
@@ -170,12 +170,7 @@ fn run_phases(args: &Args, summary: &mut Summary) -> anyhow::Result<()> {
     ensure!(!selected.is_empty(), "no test to run; check the filter, or add --ci or --all");
     let nextest = if args.no_nextest { None } else { find_nextest() };
 
-    let stage = if tier == Tier::All {
-        summary.phase("other builds", |_| other_builds(&selected, cargo_args))?
-    } else {
-        Stage::default()
-    };
-
+    let stage = summary.phase("other builds", |_| other_builds(&selected, cargo_args))?;
     let mut env = stage.env()?;
     env.push(("PROPTEST_RNG_SEED", proptest_seed(tier)?.into()));
     let show_output = std::env::var_os("RUST_TEST_NOCAPTURE").is_some();
@@ -280,12 +275,14 @@ fn select<'a>(args: &Args, all: &'a [Test], summary: &mut Summary) -> Selection<
 
 fn other_builds(selected: &[&Test], cargo_args: &[&str]) -> anyhow::Result<Stage> {
     let has = |group| selected.iter().any(|test| test.group.name == group);
+    let needs_installation = has("kvm") || selected.iter().any(|test| test.needs_tools(ToolSet::Installation));
+
     let mut stage = Stage::default();
     if has("long") {
         stage.previous = previous::build()?;
     }
 
-    if has("two-nodes") || has("package") || has("kvm") {
+    if has("two-nodes") || has("package") || needs_installation {
         // With `--tests`, the features are those of the first build, so only the missing programs are compiled.
         report::build("building the programs", paths::cargo().args(["build", "--bins", "--tests"]).args(cargo_args))?;
     }
@@ -296,7 +293,7 @@ fn other_builds(selected: &[&Test], cargo_args: &[&str]) -> anyhow::Result<Stage
     if has("package") {
         dist::package("dev", &dist::Programs::AlreadyBuilt, stage.dist.insert(paths::work_dir("release")?))?;
     }
-    if has("kvm") {
+    if needs_installation {
         stage.installation = Some(dist::unpacked("dev")?);
     }
     if has("arm64") {

@@ -5,7 +5,7 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 
 use self::HostRequirement::{InitialNetwork, Linux, Root, UserNamespaces};
-use crate::tools::ToolSet::{self, Interop, Kubernetes, Lab, Microvm, Namespaces, Nova, Registry, Spire};
+use crate::tools::ToolSet::{self, Installation, Interop, Kubernetes, Lab, Microvm, Namespaces, Nova, Registry, Spire};
 use crate::{report, setup};
 
 /// How much of the suite runs. Each tier includes the previous one.
@@ -48,6 +48,7 @@ pub(super) const PREREQUISITES: &[(&str, Prerequisite)] = &[
     ("SPIRE",           Prerequisite { tier: Tier::Ci, host: &[], tools: &[Spire] }),
     ("QEMU",            Prerequisite { tier: Tier::Ci, host: &[], tools: &[Microvm] }),
     ("nova tools",      Prerequisite { tier: Tier::Ci, host: &[UserNamespaces], tools: &[Microvm, Nova, Registry] }),
+    ("an installation", Prerequisite { tier: Tier::Ci, host: &[], tools: &[Microvm, Nova, Installation] }),
     ("Kubernetes",      Prerequisite { tier: Tier::Ci, host: &[], tools: &[Interop, Kubernetes] }),
 ];
 

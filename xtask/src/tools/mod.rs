@@ -15,8 +15,8 @@ use anyhow::Context;
 
 use self::Tool::{Cached, GoClients, Kernel, Library, NodePackages, Package, Packages};
 use self::ToolSet::{
-    Agents, Arm64, Bench, Build, Cluster, Dist, Docker, Images, Interop, Kubernetes, Kvm, Lab, LocalDemo, Memcheck,
-    Microvm, Namespaces, Nova, Registry, Spire, Switch, Systemd,
+    Agents, Arm64, Bench, Build, Cluster, Dist, Docker, Images, Installation, Interop, Kubernetes, Kvm, Lab, LocalDemo,
+    Memcheck, Microvm, Namespaces, Nova, Registry, Spire, Switch, Systemd,
 };
 use self::packages::PackageSet;
 use self::pinned::Pinned;
@@ -58,6 +58,8 @@ pub(crate) enum ToolSet {
     Switch,
     /// Builders of the release files
     Dist,
+    /// Programs that set up an installation, and build its example node agent
+    Installation,
     /// A container with systemd, for testing the Debian package
     Systemd,
     /// An emulated host with KVM
@@ -162,7 +164,8 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Interop], Cached(&pinned::H2SPEC)),
     (&[Interop], Cached(&pinned::GRPCURL)),
     (&[Interop], Cached(&pinned::CSI_SANITY)),
-    (&[Interop], GoClients),
+    // The example node agent has the same dependencies.
+    (&[Installation, Interop], GoClients),
     (&[Spire], Cached(&pinned::SPIRE)),
     (&[Kubernetes], NodePackages),
     (&[Kubernetes], Cached(&pinned::KUBERNETES)),
@@ -171,7 +174,9 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Cluster], Cached(&pinned::CONTAINERD)),
     (&[Cluster], Cached(&pinned::COREDNS)),
     (&[Cluster], Package("iptables", "iptables")),
-    (&[Arm64, Cluster, Dist, Kvm], Package("strip", "binutils")),
+    (&[Arm64, Cluster, Dist, Installation, Kvm], Package("strip", "binutils")),
+    (&[Installation], Package("protoc", "protobuf-compiler")),
+    (&[Installation], Package("systemd-sysusers", "systemd")),
     (&[Dist], Package("dpkg-shlibdeps", "dpkg-dev")),
     (&[Dist], Cached(&pinned::DEB)),
     (&[Dist], Cached(&pinned::SYFT)),

@@ -6,4 +6,4 @@
 #   PACKAGES  nova's dependencies, separated by commas
 set -euo pipefail
 
-mmdebstrap --variant=apt --dpkgopt=force-unsafe-io --include="systemd-sysv,dbus,$2" bookworm "$1/tree"
+mmdebstrap --variant=apt --dpkgopt=force-unsafe-io --include="systemd-sysv,dbus,curl,$2" bookworm "$1/tree"

@@ -11,6 +11,7 @@ use nova_testkit::{oci, workspace_root};
 use serde_json::Value;
 
 use self::machine::Machine;
+use crate::platform;
 
 const UNITS: &str = "nova-supervisor@a nova-supervisor@b nova-syscall-supervisor nova-agent";
 
@@ -135,6 +136,20 @@ fn tarball_starts_node() {
 
     use_managed_routes(&machine);
     assert_eq!(supervisor_capabilities(&machine, "Prm|Eff"), [NET_BIND_SERVICE, NET_ADMIN]);
+}
+
+#[test]
+#[ignore = "package: needs root, systemd-nspawn, mmdebstrap and Go"]
+fn go_agent_runs_from_package() {
+    let machine = boot();
+
+    // The machine has neither Go nor a network, so the host builds the package's example.
+    let unpacked = tempfile::tempdir().unwrap();
+    try_run(Command::new("dpkg-deb").arg("--extract").arg(release_file(".deb")).arg(unpacked.path())).unwrap();
+    platform::prepare(&unpacked.path().join("usr"), &machine.share());
+
+    machine.run("apt-get install --yes /mnt/nova.deb");
+    machine.run(&format!("timeout {} bash /mnt/scenarios/users.sh", platform::TIMEOUT_SECONDS));
 }
 
 fn boot() -> Machine {
