@@ -23,7 +23,7 @@ decide(call) := result if {
 narrow(call, decision) := {"allow": false, "audit": false, "rule_id": "", "credential": "", "reason": "site_denied"} if {
 	decision.allow
 	some phase in phases(call)
-	some request in requests(phase)
+	some request in ({{}} | requests(phase))
 	seen := object.union_n([phase, workload(call), callee(call, decision), request])
 	count(data.nova.site.deny) > 0 with input as seen
 } else := decision
@@ -37,9 +37,7 @@ requests(call) := {{"method": upper(method), "path": path} |
 	some method in {call.method, object.get(call, "method_override", call.method)}
 	some reading in ({call.path} | {other | other := call.readings[_][_]})
 	some path in {reading, decode(reading), simplify(reading), simplify(decode(reading)), decode(simplify(reading))}
-} if {
-	call.path
-} else := {{}}
+}
 
 decode(path) := urlquery.decode(replace(path, "+", "%2B")) if {
 	regex.match("^([^%]|%[0-9A-Fa-f]{2})*$", path)

@@ -55,10 +55,10 @@ fn reference_lists_every_input_field() {
 
 #[test]
 #[ignore = "needs interop tools (OPA)"]
-fn glob_cases_hold_in_opa() {
+fn site_cases_hold_in_opa() {
     let dir = fixture();
-    fs::write(dir.path().join("globs.rego"), include_str!("globs.rego")).unwrap();
+    fs::write(dir.path().join("opa_cases.rego"), include_str!("opa_cases.rego")).unwrap();
 
-    let result = shell(dir.path(), "opa eval --strict-builtin-errors -f raw -d globs.rego data.nova.site.deny");
-    assert_eq!(result.trim(), "[[]]");
+    let result = shell(dir.path(), "opa eval --strict-builtin-errors -f raw -d opa_cases.rego data.nova.site.deny");
+    assert_eq!(result.trim(), r#"["done"]"#);
 }

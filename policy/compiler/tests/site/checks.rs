@@ -49,7 +49,7 @@ fn site_rejects_silent_errors() {
         ("deny contains 1 if blocked", "blocked"),
         ("deny contains 1 if startswith(input.path)", "pass 2"),
         ("deny contains 1 if regex.match(`(`, input.path)", "regular expression"),
-        (r"deny contains 1 if regex.match(`\w{20}`, input.path)", "regular expression"),
+        ("deny contains 1 if regex.match(`.{900}`, input.path)", "regular expression"),
         ("deny contains 1 if )", "line 3"),
     ] {
         assert_rejected(&module(&format!("\n{rules}\n{DENY_ALL}")), expected);

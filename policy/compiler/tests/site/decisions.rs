@@ -93,7 +93,8 @@ fn site_sees_each_reading_of_a_path() {
 fn site_connect_denial_covers_later_phases() {
     let policy = policy(&[r#"deny contains 1 if [input.phase, input.dest_host] == ["connect", "a.t.nova"]"#]);
 
-    assert_eq!(decide(&policy, &get("other.test", "/")).reason, SiteDenied);
+    let message = decide(&policy, &get("other.test", "/")).site_message.unwrap();
+    assert_eq!(*message, "0.rego: 1 (in the phase connect)");
     assert_eq!(decide(&policy, &get("a", "/").opaque()).reason, SiteDenied);
     assert_eq!(decide(&policy, &get("api.test", "/")).reason, Rule);
 }
@@ -108,10 +109,10 @@ fn site_tool_denial_covers_unparsed_message() {
 }
 
 #[test]
-fn site_globs_match_as_in_opa() {
-    let rules = include_str!("globs.rego").replace("package nova.site", "");
+fn site_agrees_with_opa() {
+    let rules = include_str!("opa_cases.rego").replace("package nova.site", "");
     let decision = decide(&policy(&[&rules]), &get("api.test", "/"));
-    assert_eq!(decision.site_message.unwrap().as_str(), "0.rego: []");
+    assert_eq!(decision.site_message.unwrap().as_str(), "0.rego: done");
 }
 
 #[test]
@@ -162,7 +163,7 @@ fn client_cannot_multiply_site_budget() {
 
 #[test]
 fn site_module_cannot_weaken_another() {
-    let first = "exempt(path) if path == \"/\"\ndeny contains 1 if { input.path; not exempt(input.path) }";
+    let first = "exempt(path) if path == \"/\"\ndeny contains 1 if not exempt(input.path)";
     let second = "exempt(_) := true\ndeny contains 2 if not exempt(1)";
     assert_eq!(decide(&policy(&[first, second]), &get("api.test", "/a")).reason, SiteDenied);
 }

@@ -7,6 +7,7 @@ use regorus::Value;
 use regorus::unstable::{BUILTINS, Expr, Module, Ref, Span};
 
 use super::error::{SiteModuleError, SiteProblem};
+use super::regex::{pattern_position, with_ascii_classes};
 use super::syntax::{Definition, DefinitionKind, components, input_field, root, variable};
 use crate::input::Input;
 use crate::modules::{RefusedFunctionError, SITE_PACKAGE, is_impure, is_refused_in_site};
@@ -92,11 +93,7 @@ fn check_call(function: &Ref<Expr>, arguments: &[Ref<Expr>], functions: &BTreeSe
         return Err(SiteProblem::Arguments(name, arity));
     }
 
-    let pattern = match name.as_str() {
-        "regex.match" | "regex.split" | "regex.find_n" | "regex.find_all_string_submatch_n" => arguments.first(),
-        "regex.replace" => arguments.get(1),
-        _ => None,
-    };
+    let pattern = pattern_position(&name).and_then(|position| arguments.get(position));
     if pattern.is_some_and(is_invalid_regex) { Err(SiteProblem::Regex) } else { Ok(()) }
 }
 
@@ -105,7 +102,7 @@ fn is_invalid_regex(pattern: &Ref<Expr>) -> bool {
     let (Expr::String { span, value, .. } | Expr::RawString { span, value, .. }) = &**pattern else { return false };
     let Some((regex_match, _)) = BUILTINS.get("regex.match") else { return false };
 
-    regex_match(span, &[pattern.clone(), pattern.clone()], &[value.clone(), Value::from("")], true).is_err()
+    regex_match(span, &[pattern.clone(), pattern.clone()], &[with_ascii_classes(value), Value::from("")], true).is_err()
 }
 
 /// Checks that `deny` uses every definition, and that no chain of them is too long. A cycle is an endless chain.

@@ -23,7 +23,7 @@ pub enum SiteProblem {
     #[error("it is larger than {0} bytes; split it")]
     TooLarge(usize),
     /// The module does not parse, or uses a variable that nothing defines.
-    #[error("{0}; check this file alone with `opa check`")]
+    #[error("{0}; check this file alone with `opa check`, and write sprintf for any $\"...\"")]
     Syntax(String),
     /// The module is in another package.
     #[error("it is in another package; write `package nova.site`")]
@@ -50,7 +50,7 @@ pub enum SiteProblem {
     #[error("{0} has the wrong number of arguments; pass {1}")]
     Arguments(String, usize),
     /// A literal regular expression does not compile.
-    #[error("the regular expression is invalid or too large; prefer ASCII classes such as [a-z] to \\w")]
+    #[error("the regular expression is invalid or too large; correct it, or replace a long repetition with `count`")]
     Regex,
     /// The rules depend on each other in a cycle, or in a longer chain than this.
     #[error("its rules are recursive, or more than {0} levels deep; flatten them")]

@@ -16,39 +16,54 @@ use crate::decision::Decision;
 use crate::input::Input;
 use crate::transport;
 
-/// Returns the inputs for a call that `decision` allows. There is at least one.
-pub(super) fn interpretations(data: &NodeData, input: &Input, decision: &Decision) -> Vec<Value> {
+pub(super) struct Interpretation {
+    pub(super) input: Value,
+    /// Follows the message of a denial, which would otherwise seem to contradict the recorded input.
+    pub(super) note: &'static str,
+}
+
+/// Returns the interpretations of a call that `decision` allows. The first is the call as it was sent.
+pub(super) fn interpretations(data: &NodeData, input: &Input, decision: &Decision) -> Vec<Interpretation> {
     let callee = callee_host(data, input, decision);
-    let mut inputs = spellings(input, callee.as_deref());
+    let fields = with_full_names(input, callee.as_deref());
+
+    let mut all = vec![Interpretation { input: fields.clone().into(), note: "" }];
+    all.extend(other_readings(input, fields));
 
     // The supervisor skips the connect phase for most outbound calls, because the rules imply it. A module need not.
     if input.direction() == Direction::Egress && input.phase() != Phase::Connect {
-        inputs.extend(spellings(&input.connect(), callee.as_deref()));
+        let connect = with_full_names(&input.connect(), callee.as_deref());
+        all.push(Interpretation { input: connect.into(), note: " (in the phase connect)" });
     }
 
-    inputs
+    all
 }
 
-fn spellings(input: &Input, callee: Option<&str>) -> Vec<Value> {
+fn with_full_names(input: &Input, callee: Option<&str>) -> serde_json::Value {
     let mut fields = json!(input.clone().with_workload(input.workload()));
     if let Some(host) = callee {
         fields["dest_host"] = host.into();
     }
 
-    let Some((method, path)) = input.method().zip(input.path()) else { return vec![fields.into()] };
-    let methods: BTreeSet<_> = input.method_override().into_iter().chain([method]).map(str::to_uppercase).collect();
-    let paths: BTreeSet<_> = input.alternate_paths().chain([path]).flat_map(server_readings).collect();
+    fields
+}
 
-    let mut inputs = Vec::new();
+fn other_readings(input: &Input, mut fields: serde_json::Value) -> Vec<Interpretation> {
+    let Some((sent_method, sent_path)) = input.method().zip(input.path()) else { return Vec::new() };
+    let methods: BTreeSet<_> =
+        input.method_override().into_iter().chain([sent_method]).map(str::to_uppercase).collect();
+    let paths: BTreeSet<_> = input.alternate_paths().chain([sent_path]).flat_map(server_readings).collect();
+
+    let mut readings = Vec::new();
     for method in &methods {
-        for path in &paths {
+        for path in paths.iter().filter(|path| method != sent_method || *path != sent_path) {
             fields["method"] = method.as_str().into();
             fields["path"] = path.as_str().into();
-            inputs.push(fields.clone().into());
+            readings.push(Interpretation { input: fields.clone().into(), note: " (as a server may read the request)" });
         }
     }
 
-    inputs
+    readings
 }
 
 /// Returns the path as servers see it. They may decode it, simplify it, or do both in either order.

@@ -13,6 +13,8 @@ mod check;
 mod error;
 mod glob;
 mod inputs;
+mod negation;
+mod regex;
 mod syntax;
 
 use std::collections::BTreeSet;
@@ -22,9 +24,11 @@ use std::time::Duration;
 
 use nova_daemon::terminal::escape;
 use regorus::Value;
+use regorus::unstable::{BUILTINS, Module, Parser, Source};
 use regorus::utils::limits::ExecutionTimerConfig;
 
 pub use self::error::{SiteModuleError, SiteProblem};
+use self::inputs::Interpretation;
 use crate::data::{NodeData, SiteSources};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::{Input, McpMessage};
@@ -81,8 +85,8 @@ impl SitePolicy {
         let interpretations = inputs::interpretations(data, input, &decision);
         let steps = step_limit(input, interpretations.len());
 
-        for input in interpretations {
-            if let Some(denial) = self.modules.iter_mut().find_map(|module| module.evaluate(&input, steps)) {
+        for interpretation in &interpretations {
+            if let Some(denial) = self.modules.iter_mut().find_map(|module| module.evaluate(interpretation, steps)) {
                 return denial;
             }
         }
@@ -98,24 +102,13 @@ impl SiteModule {
     /// Returns the first [`SiteProblem`].
     pub fn new(name: &str, text: &str) -> Result<Self, SiteModuleError> {
         let invalid = |problem| SiteModuleError { file: name.to_owned(), line: None, problem };
-        let syntax_error = |error: &dyn std::fmt::Display| invalid(SiteProblem::Syntax(summarize(error)));
         if text.len() > MAX_MODULE_BYTES {
             return Err(invalid(SiteProblem::TooLarge(MAX_MODULE_BYTES)));
         }
-        ComplexityBudget::default().charge(text).map_err(|error| syntax_error(&error))?;
 
-        let mut engine = regorus::Engine::new();
-        engine.set_strict_builtin_errors(true);
-        engine.add_policy(name.to_owned(), text.to_owned()).map_err(|error| syntax_error(&error))?;
-
-        let mut helpers = BTreeSet::new();
-        for module in engine.get_modules().clone() {
-            helpers.extend(check::check(&module)?);
-
-            let glob_match = glob::extension(&module.package.refr);
-            engine.add_extension("glob.match".to_owned(), 3, glob_match).map_err(|error| syntax_error(&error))?;
-        }
-        engine.compile_with_entrypoint(&DENY_RULE.into()).map_err(|error| syntax_error(&error))?;
+        let module = parse(name, text).map_err(invalid)?;
+        let helpers = check::check(&module)?;
+        let engine = compile(name, text, &module).map_err(invalid)?;
 
         // Searching the text also finds indirect reads, as with `object.get`.
         let reads_mcp = text.contains("mcp_tool") || text.contains("mcp_method");
@@ -128,7 +121,7 @@ impl SiteModule {
     }
 
     /// Returns a denial, unless `deny` is empty.
-    fn evaluate(&mut self, input: &Value, steps: NonZeroU32) -> Option<Decision> {
+    fn evaluate(&mut self, Interpretation { input, note }: &Interpretation, steps: NonZeroU32) -> Option<Decision> {
         // A timer that has expired at its first check counts steps, so the outcome does not depend on the load.
         self.engine.set_execution_timer_config(ExecutionTimerConfig { limit: Duration::ZERO, check_interval: steps });
         self.engine.set_input(input.clone());
@@ -137,7 +130,7 @@ impl SiteModule {
             Ok(Value::Set(messages)) if messages.is_empty() => return None,
             Ok(Value::Set(messages)) => {
                 let messages: Vec<_> = messages.iter().take(MAX_MESSAGE_LEN).map(message_text).collect();
-                return Some(self.denial(DecisionReason::SiteDenied, &messages.join("; ")));
+                return Some(self.denial(DecisionReason::SiteDenied, &(messages.join("; ") + note)));
             }
             Ok(_) => "`deny` is not a set".to_owned(),
             // regorus keeps only the text of an error inside a function.
@@ -147,7 +140,7 @@ impl SiteModule {
 
         // A clone has none of the state of the interrupted evaluation.
         self.engine = self.engine.clone();
-        Some(self.denial(DecisionReason::EngineError, &failure))
+        Some(self.denial(DecisionReason::EngineError, &(failure + note)))
     }
 
     /// The text may quote the request, so it is treated as hostile.
@@ -158,6 +151,41 @@ impl SiteModule {
 
         Decision { site_message: Some(Arc::new(message)), ..Decision::deny(reason) }
     }
+}
+
+fn parse(name: &str, text: &str) -> Result<Module, SiteProblem> {
+    ComplexityBudget::default().charge(text).map_err(syntax_error)?;
+
+    let source = Source::from_contents(name.to_owned(), text.to_owned()).map_err(syntax_error)?;
+    let mut parser = Parser::new(&source).map_err(syntax_error)?;
+    parser.enable_rego_v1().map_err(syntax_error)?;
+    parser.parse().map_err(syntax_error)
+}
+
+/// Returns an engine that evaluates `module` as OPA would, because that is where its author tests it.
+fn compile(name: &str, text: &str, module: &Module) -> Result<regorus::Engine, SiteProblem> {
+    let mut engine = regorus::Engine::new();
+    engine.set_strict_builtin_errors(true);
+    engine.add_policy(name.to_owned(), negation::rewrite(text, module)).map_err(syntax_error)?;
+
+    let location = &module.package.refr;
+    for (&function, &builtin) in BUILTINS.iter() {
+        let extension = match regex::pattern_position(function) {
+            Some(position) => regex::extension(builtin, position, location),
+            None if function == "glob.match" => glob::extension(location),
+            None => continue,
+        };
+
+        let (_, arity) = builtin;
+        engine.add_extension(function.to_owned(), arity, extension).map_err(syntax_error)?;
+    }
+
+    engine.compile_with_entrypoint(&DENY_RULE.into()).map_err(syntax_error)?;
+    Ok(engine)
+}
+
+fn syntax_error(error: impl std::fmt::Display) -> SiteProblem {
+    SiteProblem::Syntax(summarize(&error))
 }
 
 /// Returns a module's steps for each interpretation. They share the limit, because the client chooses their number.

@@ -14,7 +14,14 @@ pub(super) struct Definition<'m> {
     pub(super) locals: BTreeSet<&'m str>,
     /// Its `with` modifiers.
     pub(super) modifiers: Vec<&'m Span>,
+    pub(super) negations: Vec<Negation<'m>>,
     pub(super) kind: DefinitionKind,
+}
+
+/// A statement `not EXPRESSION`.
+pub(super) struct Negation<'m> {
+    pub(super) span: &'m Span,
+    pub(super) expression: &'m Expr,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -69,7 +76,14 @@ impl<'m> Definition<'m> {
     }
 
     fn empty(head: &'m Ref<Expr>, kind: DefinitionKind) -> Self {
-        Self { head, expressions: Vec::new(), locals: BTreeSet::new(), modifiers: Vec::new(), kind }
+        Self {
+            head,
+            expressions: Vec::new(),
+            locals: BTreeSet::new(),
+            modifiers: Vec::new(),
+            negations: Vec::new(),
+            kind,
+        }
     }
 
     fn visit_keys(&mut self, reference: &'m Expr) {
@@ -88,7 +102,11 @@ impl<'m> Definition<'m> {
             self.modifiers.extend(statement.with_mods.iter().map(|modifier| &modifier.span));
 
             match &statement.literal {
-                Literal::Expr { expr, .. } | Literal::NotExpr { expr, .. } => self.visit(expr),
+                Literal::Expr { expr, .. } => self.visit(expr),
+                Literal::NotExpr { span, expr } => {
+                    self.negations.push(Negation { span, expression: expr });
+                    self.visit(expr);
+                }
                 Literal::SomeVars { vars, .. } => self.locals.extend(vars.iter().map(Span::text)),
                 Literal::SomeIn { key, value, collection, .. } => {
                     self.declare(key.iter().chain([value]));
