@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use strum::VariantArray;
 
-/// A protocol rule that node agents must follow, in pod lifecycle order. `docs/reference/control-protocol.md` describes each one.
+/// A protocol rule that node agents must follow, in pod lifecycle order. `docs/reference/control-protocol.md`
+/// describes each one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, VariantArray)]
 #[serde(rename_all = "snake_case")]
 pub enum Rule {

@@ -217,12 +217,10 @@ impl SlotView {
             let violation = (generation < last).then(|| format!("{} followed generation {last}", label(endpoint)));
             results.record(Rule::GenerationsIncrease, violation);
 
-            // An app without a guest has no boot token.
-            if !boot_token.is_empty() {
-                let violation =
-                    (token == boot_token).then(|| format!("{} reuses the token of generation {last}", label(endpoint)));
-                results.record(Rule::UniqueTokens, violation);
-            }
+            // An app without a guest has no boot token to reuse.
+            let is_reused = !boot_token.is_empty() && token == boot_token;
+            let violation = is_reused.then(|| format!("{} reuses the token of generation {last}", label(endpoint)));
+            results.record(Rule::UniqueTokens, violation);
         }
 
         self.boots.insert(pod_uid.clone(), (*generation, boot_token.clone()));
