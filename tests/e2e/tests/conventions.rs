@@ -74,7 +74,7 @@ fn conformance_links_to_existing_code() {
     let mut row_count = 0;
     for line in page.lines() {
         let cells: Vec<&str> = line.split('|').collect();
-        let ["", section, code, evidence, _deviations, ""] = cells[..] else { continue };
+        let ["", section, code, evidence, _deviations, _own_agent, ""] = cells[..] else { continue };
         row_count += 1;
 
         for path in code_spans(code) {
