@@ -148,6 +148,8 @@ fn go_agent_runs_from_package() {
     try_run(Command::new("dpkg-deb").arg("--extract").arg(release_file(".deb")).arg(unpacked.path())).unwrap();
     platform::prepare(&unpacked.path().join("usr"), &machine.share());
 
+    // Debian's installer writes this file, and each pod mounts its own over it.
+    machine.run("echo 127.0.0.1 localhost >> /etc/hosts");
     machine.run("apt-get install --yes /mnt/nova.deb");
     machine.run(&format!("timeout {} bash /mnt/scenarios/users.sh", platform::TIMEOUT_SECONDS));
 }
