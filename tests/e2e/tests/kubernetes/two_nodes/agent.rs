@@ -83,7 +83,7 @@ pub(super) fn conform(cluster: &Cluster) -> anyhow::Result<()> {
         cluster.on(NODES[1], &format!("mv {CONTROL_SOCKET} {CONTROL_SOCKET}.moved"))?;
         let report = exercise_rules(site, NODES[1]);
         let restore = format!("pkill --full '^[^ ]*nova-conform' || :; mv {CONTROL_SOCKET}.moved {CONTROL_SOCKET}");
-        cluster.on(NODES[1], &format!("{restore}; rm -f /run/conform.json"))?;
+        cluster.on(NODES[1], &format!("{restore}; rm -f /run/conform.*"))?;
         let report = report?;
         ensure!(report["ok"] == true, "{report:#}");
         Ok(())
@@ -106,7 +106,7 @@ fn exercise_rules(site: &Site<'_>, node: &str) -> anyhow::Result<Value> {
 
     let checker = nova_testkit::profile_dir().join("nova-conform");
     let options = format!("--json --complete --seconds=600 --cooldown-ms=0 --control-socket={CONTROL_SOCKET}.moved");
-    cluster.on(node, &format!("{} {options} >/run/conform.json 2>&1 </dev/null &", checker.display()))?;
+    cluster.on(node, &format!("{} {options} >/run/conform.json 2>/run/conform.log </dev/null &", checker.display()))?;
 
     site.pod("client-0", node, "shared", "sleep 1000")?;
     let first = site.wait_for_generation("client-0", 1)?;
@@ -123,7 +123,8 @@ fn exercise_rules(site: &Site<'_>, node: &str) -> anyhow::Result<Value> {
     cluster.on(node, &format!("printf {previous} | tee /var/lib/cni/networks/*/last_reserved_ip.0"))?;
     site.pod("client-1", node, "shared", "sleep 1000")?;
     wait_until("every rule has been exercised", || {
-        Ok(serde_json::from_str(&cluster.on(node, "cat /run/conform.json")?)?)
+        let log = cluster.on(node, "cat /run/conform.log")?;
+        serde_json::from_str(&cluster.on(node, "cat /run/conform.json")?).context(log)
     })
 }
 
