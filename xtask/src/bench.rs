@@ -1,7 +1,7 @@
 //! `cargo xtask bench`: builds optimized programs and runs the benchmarks.
 //!
-//! The supervisor is measured as it ships, with the `production` profile. The rest shares one `release` build, which
-//! avoids minutes of link-time optimization per program.
+//! The comparisons with other proxies measure the programs as `cargo xtask install` builds them. The benchmarks of
+//! start-up, policy and Kubernetes share one `release` build.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,14 +10,15 @@ use std::process::{Command, ExitCode, Stdio};
 use anyhow::{bail, ensure};
 use serde::{Deserialize, Serialize};
 
+use crate::layout::Contents;
 use crate::stage::Stage;
-use crate::tools::{ToolSet, pinned};
-use crate::{layout, lint, paths, report, setup};
+use crate::tools::ToolSet;
+use crate::{install, layout, lint, paths, report, setup};
 
 /// Arguments of `cargo xtask bench`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Benchmark to run [default: ingress, egress and scale, with a summary]
+    /// Benchmark to run [default: ingress, egress, scale and containers]
     #[arg(value_enum)]
     benchmark: Option<Benchmark>,
     /// Duration of each measurement in seconds
@@ -29,6 +30,12 @@ pub(crate) struct Args {
     /// Run only this case and do not update the report
     #[arg(long)]
     case: Option<String>,
+    /// Measure this supervisor binary and do not update the report
+    #[arg(long, value_name = "FILE")]
+    supervisor: Option<PathBuf>,
+    /// Also compare with this Ghostunnel binary, on a TCP port
+    #[arg(long, value_name = "FILE")]
+    ghostunnel: Option<PathBuf>,
     /// Print one JSON object instead of tables
     #[arg(long)]
     json: bool,
@@ -36,12 +43,14 @@ pub(crate) struct Args {
 
 #[derive(Clone, Copy, clap::ValueEnum)]
 enum Benchmark {
-    /// Inbound mTLS to HTTP/1.1 and gRPC in the guest, compared with HAProxy
+    /// Inbound mTLS, compared with HAProxy, nginx and Envoy
     Ingress,
     /// Outbound proxy requests and tunnels, compared with Envoy
     Egress,
-    /// Fixed request rates, and many connections, rules and endpoints
+    /// Latency under load, and many connections, rules and endpoints
     Scale,
+    /// Calls between containers of `nova run`, compared with two HAProxies
+    Containers,
     /// A microVM app with and without syscall supervision (needs root)
     Syscalls,
     /// Latency next to a hostile workload, against a budget (needs root)
@@ -70,6 +79,8 @@ pub(crate) struct StartCost {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
+    check_programs(args)?;
+
     match args.benchmark {
         Some(Benchmark::Isolation) => isolation(args),
         Some(Benchmark::Failover) => failover(args),
@@ -79,44 +90,56 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         Some(Benchmark::Ingress) => lab(args, Some("ingress")),
         Some(Benchmark::Egress) => lab(args, Some("egress")),
         Some(Benchmark::Scale) => lab(args, Some("scale")),
+        Some(Benchmark::Containers) => lab(args, Some("containers")),
         Some(Benchmark::Syscalls) => lab(args, Some("syscalls")),
         None => lab(args, None),
     }
 }
 
+/// Checks `--supervisor` and `--ghostunnel` before the long build.
+fn check_programs(args: &Args) -> anyhow::Result<()> {
+    use Benchmark::{Containers, Egress, Ingress, Scale};
+
+    if args.supervisor.is_some() {
+        let is_supported = matches!(args.benchmark, None | Some(Ingress | Egress | Scale | Containers));
+        ensure!(is_supported, "--supervisor applies only to `ingress`, `egress`, `scale` and `containers`");
+    }
+    if args.ghostunnel.is_some() {
+        ensure!(matches!(args.benchmark, None | Some(Ingress)), "--ghostunnel applies only to `ingress`");
+    }
+
+    for program in args.supervisor.iter().chain(&args.ghostunnel) {
+        ensure!(program.is_file(), "{} is not a file; pass the path of the program", program.display());
+    }
+    Ok(())
+}
+
 fn lab(args: &Args, suite: Option<&str>) -> anyhow::Result<ExitCode> {
-    let tools = if suite == Some("syscalls") { ToolSet::Microvm } else { ToolSet::Bench };
-    setup::install(&[ToolSet::Namespaces, ToolSet::Lab, tools])?;
+    let tools: &[ToolSet] = match suite {
+        Some("syscalls") => &[ToolSet::Microvm],
+        None | Some("containers") => &[ToolSet::Bench, ToolSet::Nova],
+        Some(_) => &[ToolSet::Bench],
+    };
+    setup::install(&[&[ToolSet::Namespaces, ToolSet::Lab], tools].concat())?;
 
     let mut bench = lab_command()?;
     bench.args(suite);
 
-    if suite != Some("syscalls") {
-        // The compiler needs opa-wasm as well, to test the bundles for that engine.
-        let programs = ["nova-supervisor", "nova-policy"];
-        let mut build = paths::cargo();
-        build.args(["build", "--profile=production", layout::WASM]);
-
-        for program in programs {
-            build.args(["--package", program]);
-            bench.arg("--program").arg(paths::profile_dir("production")?.join(program));
-        }
-        report::build("building with the production profile", &mut build)?;
+    if let Some(program) = &args.supervisor {
+        bench.arg("--supervisor").arg(program);
     }
-
-    match suite {
-        Some("syscalls") => bench.envs(Stage::default().env()?),
-        None | Some("egress") => bench.arg("--envoy").arg(pinned::ENVOY.program()?),
-        _ => &mut bench,
-    };
+    if let Some(program) = &args.ghostunnel {
+        bench.arg("--ghostunnel").arg(std::path::absolute(program)?);
+    }
 
     bench.args(args.seconds.map(|seconds| format!("--seconds={seconds}")));
     bench.args(args.rounds.map(|rounds| format!("--rounds={rounds}")));
 
-    match &args.case {
-        Some(case) => bench.args(["--case", case]),
-        None => bench.arg("--out").arg(paths::root().join("docs/concepts/benchmarks.md")),
-    };
+    if let Some(case) = &args.case {
+        bench.args(["--case", case]);
+    } else if args.supervisor.is_none() {
+        bench.arg("--out").arg(paths::root().join("docs/concepts/benchmarks.md"));
+    }
 
     if args.json {
         bench.arg("--json");
@@ -130,14 +153,21 @@ fn lab(args: &Args, suite: Option<&str>) -> anyhow::Result<ExitCode> {
 
 /// Builds the load generator and the programs that it starts, and prepares `nova-scenario bench`.
 pub(crate) fn lab_command() -> anyhow::Result<Command> {
-    let bins = build_release()?;
+    // `nova-e2e` must not enable more features of their dependencies, or these would not be the installed programs.
+    let packages = Contents::Basic.packages().into_iter().chain(["nova-e2e"]);
+    let mut build = paths::cargo();
+    build.args(["build", "--profile", install::PROFILE, "--bins"]);
+    build.args(packages.flat_map(|package| ["-p", package]));
+    report::build("building nova", &mut build)?;
+
+    let bins = paths::profile_dir(install::PROFILE)?;
     let mut bench = Command::new(bins.join("nova-scenario"));
-    bench.arg("bench").arg("--bins").arg(&bins);
+    bench.arg("bench").arg("--bins").arg(&bins).envs(Stage::default().env()?);
     Ok(bench)
 }
 
-/// Builds the programs of all benchmarks and returns their directory. Selecting fewer would change the features of
-/// the dependencies, and so rebuild them for each benchmark.
+/// Builds the programs of the other benchmarks and returns their directory. Selecting fewer would change the features
+/// of the dependencies, and so rebuild them for each benchmark.
 fn build_release() -> anyhow::Result<PathBuf> {
     let mut build = paths::cargo();
     build.args(["build", "--release"]).args(paths::WITHOUT_KUBERNETES);

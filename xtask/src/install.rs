@@ -12,6 +12,8 @@ use crate::layout::Contents;
 use crate::tools::ToolSet;
 use crate::{apparmor, layout, paths, report, setup, sudo};
 
+/// The Cargo profile of the installed programs.
+pub(crate) const PROFILE: &str = "from-source";
 const TOOL_SETS: [ToolSet; 2] = [ToolSet::Microvm, ToolSet::Nova];
 
 /// Arguments of `cargo xtask install`.
@@ -57,7 +59,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     }
 
     setup::install(&TOOL_SETS)?;
-    let profile = if args.debug { "dev" } else { "from-source" };
+    let profile = if args.debug { "dev" } else { PROFILE };
 
     // An upgrade must not leave old tools behind, or take the Wasm engine from a node that uses it.
     let is_platform = args.platform || lib.join("nova-conform").exists();

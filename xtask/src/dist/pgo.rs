@@ -9,7 +9,6 @@ use std::process::Command;
 use anyhow::{Context, ensure};
 
 use crate::tools::ToolSet;
-use crate::tools::pinned::ENVOY;
 use crate::{bench, paths, report, setup};
 
 const SUPERVISOR: &str = "nova-supervisor";
@@ -21,8 +20,8 @@ const RAW_PROFILE: &str = "%m%c.profraw";
 const CONTINUOUS_MODE: &str = "-Cllvm-args=-runtime-counter-relocation";
 /// Continuous mode records no value profiles, so neither build may expect them.
 const NO_VALUE_PROFILES: &str = "-Cllvm-args=-disable-vp";
-const TRAINING_CASES: &str = "keep-alive,grpc,new-connection,megabyte,app-to-app,rules,plain,tls,credential,\
-                              intercepted,new-tunnel,download,upload";
+const TRAINING_CASES: &str = "keep-alive,headers,tcp,grpc,new-connection,megabyte,unique-path,app-to-app,rules,\
+                              plain,tls,credential,intercepted,new-tunnel,download,upload";
 
 /// The supervisors, built with profile-guided optimization.
 pub(crate) struct OptimizedSupervisors {
@@ -86,9 +85,9 @@ fn train(supervisor: &Path, profdata: &Path) -> anyhow::Result<PathBuf> {
     }
 
     let mut bench = bench::lab_command()?;
-    bench.arg("--program").arg(supervisor).arg("--envoy").arg(ENVOY.program()?);
+    bench.arg("--supervisor").arg(supervisor);
     bench.args(["--rounds=1", "--seconds=2", "--case", TRAINING_CASES]);
-    bench.args(["--row=nova", "--row=nova, relay", "--row=unique"]);
+    bench.args(["--row=nova", "--row=nova, relay", "--row=new ID", "--row=uncached"]);
     report::command("training the supervisor", bench.env("LLVM_PROFILE_FILE", raw.join(RAW_PROFILE)))?;
 
     let counts = work.join("supervisor.profdata");

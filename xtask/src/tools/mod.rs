@@ -101,6 +101,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Microvm], Package(Arch::HOST.qemu(), nova_distro::QEMU_PACKAGE)),
     (&[Interop, Microvm, Registry], Package("busybox", "busybox-static")),
     (&[Bench], Package("haproxy", "haproxy")),
+    (&[Bench], Cached(&pinned::ENVOY)),
     (&[Agents, Bench, Docker, Interop, Registry], Package("pip3", "python3-pip")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/requests/api.py", "python3-requests")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/jsonschema/validators.py", "python3-jsonschema")),
@@ -115,7 +116,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Interop], Package("dig", "bind9-dnsutils")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/statsd/__init__.py", "python3-statsd")),
     (&[Namespaces], Package("sysctl", "procps")),
-    (&[LocalDemo, Interop, Registry], Package("nginx", "nginx")),
+    (&[Bench, LocalDemo, Interop, Registry], Package("nginx", "nginx")),
     (&[Interop], Package("apache2", "apache2-bin")),
     // `redis-server` is the same binary as `redis-check-rdb`.
     (&[LocalDemo, Interop, Registry], Package("redis-check-rdb", "redis-tools")),

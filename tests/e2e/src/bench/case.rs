@@ -9,6 +9,13 @@ use super::testbed::Proxy;
 pub(super) const NOVA: &str = "nova";
 /// Name of the row that also passes through the muxer and the relay.
 pub(super) const NOVA_RELAYED: &str = "nova, relay";
+pub(super) const HAPROXY: &str = "HAProxy";
+/// Name of the row in which HAProxy neither checks paths, replaces headers nor logs.
+pub(super) const HAPROXY_BARE: &str = "HAProxy, bare";
+pub(super) const TWO_HAPROXIES: &str = "two HAProxies";
+pub(super) const NGINX: &str = "nginx";
+pub(super) const ENVOY: &str = "Envoy";
+pub(super) const GHOSTUNNEL: &str = "Ghostunnel";
 
 /// A group of cases, and a section of the report.
 pub(super) struct Suite {
@@ -57,8 +64,10 @@ pub(super) struct Row {
     pub(super) target: Target,
     /// Requests on the same route that the proxy must deny.
     pub(super) denied: Vec<(Target, Denial)>,
-    /// The `kind` of audit record that the supervisor must write for every counted operation.
+    /// The `kind` of audit record that the supervisor must write for every operation.
     pub(super) audit_kind: Option<&'static str>,
+    /// The number of such records per operation.
+    pub(super) audit_records: usize,
     /// Whether to report new upstream connections.
     pub(super) counts_dials: bool,
 }
@@ -94,6 +103,7 @@ impl Row {
             target,
             denied,
             audit_kind,
+            audit_records: 1,
             counts_dials: false,
         }
     }

@@ -13,8 +13,8 @@ use tokio::time::timeout;
 
 use super::target::Target;
 
-/// Timeout for each client operation.
-const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for each client operation. The last connection of a burst waits for all the others.
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Buffer size for reading and writing large bodies.
 const CHUNK_SIZE: usize = 64 * 1024;
 /// Number of connections that [`Client::connect_many`] opens concurrently.
@@ -32,16 +32,20 @@ impl Client {
         Ok(Self { stream, buffer: vec![0; CHUNK_SIZE] })
     }
 
+    /// Opens a connection and completes one request on it.
+    pub(super) async fn call(target: Target) -> anyhow::Result<Self> {
+        let mut client = Self::connect(&target).await?;
+        client.request(&target).await?;
+        Ok(client)
+    }
+
     /// Opens `count` connections and completes one request on each.
     pub(super) async fn connect_many(target: &Target, count: usize) -> anyhow::Result<Vec<Self>> {
         let mut open = Vec::with_capacity(count);
         let mut tasks = JoinSet::new();
         while open.len() < count {
             for target in vec![target.clone(); CONNECT_BATCH_SIZE.min(count - open.len())] {
-                tasks.spawn(async move {
-                    let mut client = Self::connect(&target).await?;
-                    client.request(&target).await.map(|()| client)
-                });
+                tasks.spawn(Self::call(target));
             }
             while let Some(client) = tasks.join_next().await {
                 open.push(client??);

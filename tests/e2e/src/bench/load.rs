@@ -19,7 +19,7 @@ use super::usage::CpuTimer;
 
 const LOAD_THREADS: usize = 2;
 /// Time for the connected clients to reach a steady state before measuring.
-const WARM_UP: Duration = Duration::from_millis(200);
+pub(super) const WARM_UP: Duration = Duration::from_millis(200);
 /// Many clients need longer, because the proxy first opens an upstream connection for each.
 const WARM_UP_PER_CONNECTION: Duration = Duration::from_millis(1);
 /// Concurrent calls on each gRPC connection.
@@ -27,7 +27,7 @@ const GRPC_STREAMS: usize = 4;
 
 /// The result of measuring one row once.
 pub(super) struct Sample {
-    /// Number of successful operations.
+    /// Number of successful operations in the window.
     pub(super) count: usize,
     pub(super) values: Vec<(Metric, f64)>,
 }
@@ -45,11 +45,13 @@ type Schedule = UnboundedReceiver<Instant>;
 #[derive(Default)]
 struct Stats {
     latencies: Vec<Duration>,
+    /// Successful operations, including those outside the window.
+    completed: usize,
     errors: u32,
     last_error: Option<anyhow::Error>,
 }
 
-/// Measures one row once.
+/// Measures one row once, and checks its audit records.
 pub(super) fn measure(row: &Row, duration: Duration) -> anyhow::Result<Sample> {
     let connected = Barrier::new(LOAD_THREADS + 1);
     let warm_up = WARM_UP.max(WARM_UP_PER_CONNECTION * u32::try_from(row.connections)?);
@@ -73,8 +75,8 @@ pub(super) fn measure(row: &Row, duration: Duration) -> anyhow::Result<Sample> {
         }
 
         sleep_until(window.start);
-        let proxy = CpuTimer::start(&[row.proxy.pid])?;
-        let relays = CpuTimer::start(&row.proxy.relay_pids)?;
+        let proxy = CpuTimer::start(&row.proxy.pids)?;
+        let relays = CpuTimer::start(&row.proxy.other_pids)?;
         let connections = CONNECTIONS.load(Ordering::Relaxed);
 
         sleep_until(window.end);
@@ -86,6 +88,8 @@ pub(super) fn measure(row: &Row, duration: Duration) -> anyhow::Result<Sample> {
         for thread in threads {
             total.merge(thread.join().map_err(|_| anyhow!("load generator thread panicked"))??);
         }
+
+        row.proxy.finish_log(row.audit_kind, total.completed * row.audit_records)?;
 
         let mut sample = total.into_sample(duration, proxy, relays)?;
         if row.counts_dials {
@@ -143,6 +147,8 @@ async fn drive(row: &Row, schedules: Vec<Schedule>, wait_for_window: impl Fn() -
     // The other threads wait for this call, even after an error.
     let window = wait_for_window();
     let mut clients = clients?;
+    let mut total = Stats { completed: clients.len(), ..Stats::default() };
+
     let mut tasks = JoinSet::new();
     for schedule in schedules {
         if row.pattern == Pattern::Grpc {
@@ -155,7 +161,6 @@ async fn drive(row: &Row, schedules: Vec<Schedule>, wait_for_window: impl Fn() -
         }
     }
 
-    let mut total = Stats::default();
     while let Some(stats) = tasks.join_next().await {
         total.merge(stats?);
     }
@@ -213,6 +218,7 @@ async fn run_connection(
                 // Counting from the due time, even if the response comes after the window, avoids coordinated omission.
                 while let Some(due) = schedule.recv().await {
                     client.request(target).await?;
+                    stats.completed += 1;
                     stats.latencies.extend((due >= window.start).then(|| due.elapsed()));
                 }
                 tokio::time::sleep_until(window.end.into()).await;
@@ -243,8 +249,10 @@ async fn run_connection(
 }
 
 impl Stats {
-    /// Records an operation if it completed inside the window.
+    /// Counts an operation, and records its latency if it completed inside the window.
     fn record(&mut self, started: Instant, window: Window) {
+        self.completed += 1;
+
         let now = Instant::now();
         if now >= window.start && now < window.end {
             self.latencies.push(now - started);
@@ -260,6 +268,7 @@ impl Stats {
 
     fn merge(&mut self, other: Self) {
         self.latencies.extend(other.latencies);
+        self.completed += other.completed;
         self.errors += other.errors;
         self.last_error = other.last_error.or(self.last_error.take());
     }

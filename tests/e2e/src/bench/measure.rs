@@ -22,12 +22,11 @@ pub(super) fn under_load(args: &Args, rows: impl IntoIterator<Item = Row>) -> an
         table.versions.insert(row.proxy.version.clone());
     }
 
-    for round in 1..=args.rounds.get() {
+    for round in 1..=args.rounds() {
         for row in &rows {
             let label = label(row.name, row.parameter);
-            eprintln!("  round {round}, {label} (PID {})", row.proxy.pid);
+            eprintln!("  round {round}, {label} (PID {:?})", row.proxy.pids);
             let sample = load::measure(row, args.seconds).context(label)?;
-            row.proxy.finish_log(row.audit_kind, sample.count)?;
             table.record(row.name, row.parameter, &sample.values);
         }
         // A drift in the machine's speed must not always favour the same row.
@@ -53,7 +52,7 @@ pub(super) fn idle_memory<T>(
 ) -> anyhow::Result<Table> {
     let mut table = Table::default();
     let mut selected = Vec::new();
-    for round in 1..=args.rounds.get() {
+    for round in 1..=args.rounds() {
         eprintln!("  round {round}");
         let processes = start(args)?;
         selected = rows(&processes);
@@ -74,13 +73,13 @@ async fn idle_round(rows: &[Row], count: usize, table: &mut Table) -> anyhow::Re
     for metric in [Metric::InitialKb, Metric::ConnectionKb] {
         let mut before = Vec::new();
         for row in rows {
-            before.push(usage::memory_kb(row.proxy.pid)?);
+            before.push(usage::memory_kb(&row.proxy.pids)?);
             open.push((row, Client::connect_many(&row.target, count).await.context(row.name)?));
         }
 
         tokio::time::sleep(SETTLE_TIME).await;
         for (row, before) in rows.iter().zip(before) {
-            let growth = usage::memory_kb(row.proxy.pid)? - before;
+            let growth = usage::memory_kb(&row.proxy.pids)? - before;
             table.record(row.name, None, &[(metric, growth / count as f64)]);
         }
     }

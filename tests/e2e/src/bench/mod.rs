@@ -1,12 +1,14 @@
 //! `nova-scenario bench`: compares the supervisor with another proxy doing the same job.
 //!
 //! On a busy machine only ratios within a round are meaningful, so the proxies alternate in short runs and the report
-//! shows the median over all rounds. `ingress`, `egress` and `scale` define the cases. Each case starts its own
-//! processes and produces a `table`, from which `report` and `summary` are rendered. `syscalls` compares an app with and
-//! without syscall supervision.
+//! shows the median over all rounds. `ingress`, `egress`, `scale` and `containers` define the cases. Each case starts
+//! its own processes and produces a `table`, from which `report` and `summary` are rendered. `syscalls` compares an app
+//! with and without syscall supervision.
 
+mod audit_log;
 mod case;
 mod client;
+mod containers;
 mod document;
 mod egress;
 mod grpc;
@@ -14,6 +16,7 @@ mod ingress;
 pub mod kubernetes;
 mod load;
 mod measure;
+mod peers;
 mod plot;
 mod report;
 mod scale;
@@ -28,41 +31,48 @@ mod usage;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use anyhow::ensure;
 
-use case::Suite;
+use case::{Case, Suite};
+pub use containers::app;
 use report::Report;
+use table::Table;
 
-const SUITES: [&Suite; 3] = [&ingress::SUITE, &egress::SUITE, &scale::SUITE];
+const SUITES: [&Suite; 4] = [&ingress::SUITE, &egress::SUITE, &scale::SUITE, &containers::SUITE];
 
-/// Cases whose ratios are so noisy that the median of a few rounds is misleading.
-const NOISY_CASES: [&str; 3] = ["keep-alive", "connections", "rules"];
-const MIN_PUBLISHED_NOISY_ROUNDS: NonZeroUsize = NonZeroUsize::new(25).unwrap();
+const DEFAULT_ROUNDS: usize = 5;
+/// Noisy cases that have a target get more rounds. Cases with long and steady rounds get fewer.
+const CASE_ROUNDS: [(usize, &[&str]); 2] = [
+    (9, &["unique-path", "connections", "pair-tcp", "audit-budget"]),
+    (3, &["idle-mtls", "idle-proxy", "idle-tunnel", "idle-endpoints", "burst"]),
+];
 
 /// Arguments of `nova-scenario bench`.
 #[derive(Clone, clap::Args)]
 pub struct Args {
     /// Suite to run [default: all except syscalls]
-    #[arg(value_parser = ["ingress", "egress", "scale", "syscalls"])]
+    #[arg(value_parser = ["ingress", "egress", "scale", "containers", "syscalls"])]
     suite: Option<String>,
-    /// Directory containing the release binaries
+    /// Directory containing the optimized binaries
     #[arg(long)]
     bins: PathBuf,
-    /// Use this file in place of the binary with the same name (repeatable)
+    /// Supervisor binary to use in place of the one in --bins
     #[arg(long)]
-    program: Vec<PathBuf>,
+    supervisor: Option<PathBuf>,
     /// Path to the Envoy binary
     #[arg(long, default_value = "envoy")]
     envoy: PathBuf,
+    /// Path to the Ghostunnel binary [default: leave Ghostunnel out]
+    #[arg(long)]
+    ghostunnel: Option<PathBuf>,
     /// Duration of each measurement, in seconds
-    #[arg(long, default_value = "0.75", value_parser = parse_seconds)]
+    #[arg(long, default_value = "0.5", value_parser = parse_seconds)]
     seconds: Duration,
-    /// Number of measurements per row
-    #[arg(long, default_value = "5")]
-    rounds: NonZeroUsize,
+    /// Number of measurements per row [default: 3 to 9, by case]
+    #[arg(long)]
+    rounds: Option<NonZeroUsize>,
     /// Run only these cases, separated by commas
     #[arg(long, value_delimiter = ',')]
     case: Vec<String>,
@@ -84,13 +94,13 @@ pub struct Args {
 ///
 /// # Errors
 /// Fails if a component does not start, a proxy serves a request that it must deny, or a measurement yields no data.
+/// The other cases are still measured and reported.
 pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     if args.suite.as_deref() == Some("syscalls") {
         return syscalls::run(args);
     }
 
-    let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?;
+    nova_testkit::raise_fd_limit();
     let mut suites = SUITES.to_vec();
     suites.retain(|suite| args.suite.as_ref().is_none_or(|name| name == suite.name));
 
@@ -103,10 +113,17 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let mut report = Report::new(args)?;
     for case in cases.filter(|case| args.case.is_empty() || args.case.iter().any(|id| id == case.id)) {
         eprintln!("{}", case.id);
-        let rounds = args.rounds_for(case.id);
-        let table = (case.run)(&Args { rounds, ..args.clone() }).context(case.id)?;
-        ensure!(!table.rows.is_empty(), "--row matches no row of {}", case.id);
-        report.add(case, rounds.get(), table);
+        let args = args.for_case(case.id);
+        let start = Instant::now();
+
+        match run_case(case, &args) {
+            Ok(table) => report.add(case, args.rounds(), table),
+            Err(error) => {
+                eprintln!("  failed: {error:#}");
+                report.failed.push(case.id);
+            }
+        }
+        eprintln!("  {} took {} s", case.id, start.elapsed().as_secs());
     }
 
     println!("{}", if args.json { report.to_json()? } else { report.to_text() });
@@ -114,16 +131,26 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
         report.write(file, &suites, args.suite.is_none())?;
     }
 
+    ensure!(report.failed.is_empty(), "failed cases: {}", report.failed.join(", "));
     Ok(ExitCode::SUCCESS)
 }
 
+fn run_case(case: &Case, args: &Args) -> anyhow::Result<Table> {
+    let table = (case.run)(args)?;
+    ensure!(!table.rows.is_empty(), "--row matches no row");
+    Ok(table)
+}
+
 impl Args {
-    fn rounds_for(&self, case: &str) -> NonZeroUsize {
-        if NOISY_CASES.contains(&case) && self.out.is_some() {
-            self.rounds.max(MIN_PUBLISHED_NOISY_ROUNDS)
-        } else {
-            self.rounds
-        }
+    /// Applies the defaults of a case.
+    fn for_case(&self, case: &str) -> Self {
+        let exception = CASE_ROUNDS.iter().find(|(_, cases)| cases.contains(&case));
+        let default = exception.and_then(|(rounds, _)| NonZeroUsize::new(*rounds));
+        Self { rounds: self.rounds.or(default), ..self.clone() }
+    }
+
+    fn rounds(&self) -> usize {
+        self.rounds.map_or(DEFAULT_ROUNDS, NonZeroUsize::get)
     }
 
     fn selects_row(&self, name: &str, parameter: Option<u32>) -> bool {
@@ -148,12 +175,12 @@ mod tests {
     }
 
     #[test]
-    fn publishes_only_long_keep_alive_runs() {
-        let published = Cli::parse_from(["bench", "--bins=.", "--out=benchmarks.md"]).args;
-        assert_eq!(published.rounds_for("keep-alive").get(), 25);
-        assert_eq!(published.rounds_for("grpc").get(), 5);
+    fn rounds_override_case_defaults() {
+        let default = Cli::parse_from(["bench", "--bins=."]).args;
+        assert_eq!(default.for_case("connections").rounds(), 9);
+        assert_eq!(default.for_case("grpc").rounds(), 5);
 
-        let printed = Args { out: None, ..published };
-        assert_eq!(printed.rounds_for("keep-alive").get(), 5);
+        let explicit = Cli::parse_from(["bench", "--bins=.", "--rounds=2"]).args;
+        assert_eq!(explicit.for_case("connections").rounds(), 2);
     }
 }

@@ -6,30 +6,30 @@ use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 const WIDTH: u32 = 760;
 const INK: RGBColor = RGBColor(0x76, 0x7e, 0x88);
-const COLOURS: [RGBColor; 2] = [RGBColor(0x2f, 0x81, 0xf7), RGBColor(0xd9, 0x73, 0x0d)];
+const COLOURS: [RGBColor; 3] = [RGBColor(0x2f, 0x81, 0xf7), RGBColor(0xd9, 0x73, 0x0d), RGBColor(0x2d, 0xa4, 0x4e)];
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
-/// A chart of up to two named lines with the same x values.
+/// A chart of up to three named lines with the same x values.
 pub(super) struct Panel {
     pub(super) title: &'static str,
     pub(super) lines: Vec<(&'static str, Vec<(u32, f64)>)>,
 }
 
-/// Draws labelled horizontal bars, with a colour for each group and a line at 1.
-pub(super) fn ratios(axis: &str, groups: &[Vec<(&str, f64)>; 2]) -> anyhow::Result<String> {
-    let bars = groups.iter().zip(COLOURS).flat_map(|(bars, colour)| bars.iter().map(move |bar| (*bar, colour)));
-    let count = bars.clone().count() as f64;
-    let max = bars.clone().map(|((_, value), _)| value).fold(1.0, f64::max);
+/// Draws labelled horizontal bars and a line at 1. Bars that cross the line have another colour.
+pub(super) fn ratios(axis: &str, bars: &[(&str, f64)]) -> anyhow::Result<String> {
+    let count = bars.len().max(1) as f64;
+    let max = bars.iter().map(|(_, value)| *value).fold(1.0, f64::max);
 
-    svg(70 + 28 * count as u32, |area| {
+    svg(70 + 24 * count as u32, |area| {
         let mut chart = ChartBuilder::on(area);
-        let chart = chart.margin(10).margin_left(330).x_label_area_size(50);
+        let chart = chart.margin(10).margin_left(390).x_label_area_size(50);
         let mut chart = chart.build_cartesian_2d(0.0..max * 1.1, 0.0..count)?;
         chart.configure_mesh().disable_mesh().axis_style(INK).label_style(font()).x_labels(8).x_desc(axis).draw()?;
 
         let style = font().pos(Pos::new(HPos::Right, VPos::Center));
-        for (index, ((label, value), colour)) in bars.enumerate() {
+        for (index, &(label, value)) in bars.iter().enumerate() {
+            let colour = COLOURS[usize::from(value > 1.0)];
             let y = count - index as f64 - 0.5;
             chart.draw_series([Rectangle::new([(0.0, y - 0.33), (value, y + 0.33)], colour.filled())])?;
             let (left, middle) = chart.backend_coord(&(0.0, y));
@@ -57,18 +57,14 @@ fn draw_panel(area: &Area<'_>, axis: &str, panel: &Panel) -> anyhow::Result<()> 
     chart.caption(panel.title, font()).margin(10).margin_right(30).x_label_area_size(50).y_label_area_size(50);
 
     // The space above the highest point holds the legend.
-    let mut chart = chart.build_cartesian_2d(0..ticks.len().saturating_sub(1), 0.0..max * 1.35)?;
+    let mut chart = chart.build_cartesian_2d(0..ticks.len().saturating_sub(1), 0.0..max * 1.5)?;
     let tick = |index: &usize| ticks.get(*index).map(|(x, _)| x.to_string()).unwrap_or_default();
     let number = |y: &f64| (*y as f32).to_string();
     let mut mesh = chart.configure_mesh();
 
     // plotters 0.3.7 loops forever if an integer axis has no light lines.
     mesh.disable_x_mesh().y_max_light_lines(0).bold_line_style(INK.mix(0.2)).axis_style(INK).label_style(font());
-    mesh.x_label_formatter(&tick)
-        .y_label_formatter(&number)
-        .y_labels(7)
-        .x_desc(format!("{axis} (log scale)"))
-        .draw()?;
+    mesh.x_label_formatter(&tick).y_label_formatter(&number).y_labels(7).x_desc(axis).draw()?;
 
     for ((name, points), colour) in panel.lines.iter().zip(COLOURS) {
         let style = colour.filled().stroke_width(2);

@@ -1,6 +1,6 @@
 //! Renders the results of a run as text, Markdown and JSON.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
 
@@ -22,6 +22,8 @@ pub(super) struct Report {
     rounds: usize,
     summary: Vec<Outcome>,
     cases: Vec<CaseReport>,
+    /// The cases that ended with an error, and so have no results.
+    pub(super) failed: Vec<&'static str>,
 }
 
 #[derive(Serialize)]
@@ -36,12 +38,21 @@ struct CaseReport {
 impl Report {
     pub(super) fn new(args: &Args) -> anyhow::Result<Self> {
         let seconds = args.seconds.as_secs_f64();
-        let rounds = args.rounds.get();
-        Ok(Self { date: today()?, machine: describe_machine()?, seconds, rounds, summary: vec![], cases: vec![] })
+        let rounds = args.rounds();
+        Ok(Self {
+            date: today()?,
+            machine: describe_machine()?,
+            seconds,
+            rounds,
+            summary: vec![],
+            cases: vec![],
+            failed: vec![],
+        })
     }
 
     pub(super) fn add(&mut self, case: &Case, rounds: usize, table: Table) {
         self.summary.extend(summary::outcomes(case.id, &table));
+        self.summary.sort_by_key(|outcome| outcome.position);
         self.cases.push(CaseReport { case: case.id, title: case.title, rounds, table });
     }
 
@@ -67,7 +78,7 @@ impl Report {
     pub(super) fn write(&self, file: &Path, suites: &[&Suite], with_summary: bool) -> anyhow::Result<()> {
         if with_summary {
             let svg = summary::comparison_plot(&self.summary)?;
-            let plot = write_plot(file, "comparison", "CPU time relative to HAProxy and Envoy", &svg)?;
+            let plot = write_plot(file, "comparison", "CPU time relative to other proxies", &svg)?;
             let table = summary::render(&self.summary, Format::Markdown);
             write_section(file, "Summary", &format!("{table}\n\n{plot}{}", self.conditions(self.cases.iter())))?;
         }
@@ -93,13 +104,25 @@ impl Report {
     /// Lists the date, the machine and the programs that `cases` measured.
     fn conditions<'a>(&self, cases: impl Iterator<Item = &'a CaseReport> + Clone) -> String {
         let Self { date, machine, rounds, seconds, .. } = self;
-        let longer = cases.clone().filter(|report| report.rounds != *rounds);
-        let exceptions: String = longer.map(|report| format!("; {} for `{}`", report.rounds, report.case)).collect();
+        let mut text = format!("- date: {date}\n- machine: {machine}\n- rounds: {rounds} of {seconds} s per row");
+
+        let mut exceptions: BTreeMap<usize, Vec<&str>> = BTreeMap::new();
+        for report in cases.clone().filter(|report| report.rounds != *rounds) {
+            exceptions.entry(report.rounds).or_default().push(report.case);
+        }
+        for (rounds, cases) in exceptions {
+            text += &format!("\n  - {rounds} for `{}`", cases.join("`, `"));
+        }
 
         let versions: BTreeSet<_> = cases.flat_map(|case| &case.table.versions).collect();
-        let distinct = versions.iter().filter(|version| !versions.contains(&format!("{version} (default)")));
-        let versions: String = distinct.map(|version| format!("\n- {version}")).collect();
-        format!("- date: {date}\n- machine: {machine}\n- rounds: {rounds} of {seconds} s per row{exceptions}{versions}")
+        for version in versions {
+            text += &format!("\n- {version}");
+        }
+        for case in &self.failed {
+            text += &format!("\n- FAILED: `{case}`");
+        }
+
+        text
     }
 }
 

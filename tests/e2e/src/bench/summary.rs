@@ -2,11 +2,14 @@
 
 use serde::Serialize;
 
-use super::case::{NOVA, NOVA_RELAYED};
-use super::ingress::{HAPROXY, REGO_UNIQUE, WASM_UNIQUE};
+use self::Target::{AtLeast, AtMost};
+use super::case::{ENVOY, GHOSTUNNEL, HAPROXY, HAPROXY_BARE, NGINX, NOVA, NOVA_RELAYED, TWO_HAPROXIES};
+use super::containers::{OVER_BUDGET, WITHIN_BUDGET};
+use super::ingress::{NEW_ID, REPEATED, UNCACHED};
 use super::plot::{self, Panel};
+use super::scale::PROXIES;
 use super::table::Metric::{
-    self, CpuPercent, CpuUs, GrowthRatio, P50Ms, P99Ms, P99Ratio, Ratio, ReloadedRssMib, RssMib,
+    self, ConnectionKb, CpuPercent, CpuUs, GrowthRatio, P50Ms, P99Ms, PerSecond, Ratio, ReloadedRssMib, RssMib, TotalUs,
 };
 use super::table::{Format, Spread, Table};
 
@@ -17,30 +20,68 @@ struct Headline {
     row: &'static str,
     parameter: Option<u32>,
     metric: Metric,
+    /// The row to divide by, unless the metric is a ratio already.
+    baseline: Option<&'static str>,
+    target: Option<Target>,
+    /// Whether it is in the README's plot.
+    is_plotted: bool,
 }
 
-const HEADLINES: [Headline; 21] = [
-    Headline::new("request, repeated path / HAProxy", "keep-alive", NOVA),
-    Headline::new("request, framed / HAProxy", "keep-alive", NOVA_RELAYED),
-    Headline::new("unary gRPC call / HAProxy", "grpc", NOVA),
-    Headline::new("new mTLS connection / HAProxy", "new-connection", NOVA),
-    Headline::new("idle mTLS connection / HAProxy (memory)", "idle-mtls", NOVA),
-    Headline::new("request with one client / HAProxy (p99)", "connections", NOVA).at(1, P99Ratio),
-    Headline::new("request with 1,000 clients / HAProxy", "connections", NOVA).at(1000, Ratio),
-    Headline::new("request with 1,000 clients / HAProxy (p99)", "connections", NOVA).at(1000, P99Ratio),
-    Headline::new("egress request, plain / Envoy", "plain", NOVA),
-    Headline::new("egress request, TLS / Envoy", "tls", NOVA),
-    Headline::new("egress request, credential / Envoy", "credential", NOVA),
-    Headline::new("egress request, intercepted / Envoy", "intercepted", NOVA),
-    Headline::new("new tunnel / Envoy", "new-tunnel", NOVA),
-    Headline::new("bulk download / Envoy", "download", NOVA),
-    Headline::new("bulk upload / Envoy", "upload", NOVA),
-    Headline::new("bulk download, framed / Envoy", "download", NOVA_RELAYED),
-    Headline::new("bulk upload, framed / Envoy", "upload", NOVA_RELAYED),
-    Headline::new("idle proxy connection / Envoy (memory)", "idle-proxy", NOVA),
-    Headline::new("new path / repeated path", "unique-path", REGO_UNIQUE),
-    Headline::new("new path / repeated path, with opa-wasm", "unique-path", WASM_UNIQUE),
-    Headline::new("new path under 100 rules / under one", "rules", "unique").at(100, GrowthRatio),
+/// The bound that the median of a ratio should meet.
+#[derive(Clone, Copy, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Target {
+    AtMost(f64),
+    AtLeast(f64),
+}
+
+const HEADLINES: &[Headline] = &[
+    Headline::new("request, 10 clients / HAProxy", "connections", HAPROXY).at(10).target(AtMost(0.85)),
+    Headline::new("request, 100 clients / HAProxy", "connections", HAPROXY).at(100).target(AtMost(0.85)).plotted(),
+    Headline::new("request, 1,000 clients / HAProxy", "connections", HAPROXY).at(1000).target(AtMost(0.85)),
+    Headline::new("request, 10 clients / nginx", "connections", NGINX).at(10).target(AtMost(1.25)),
+    Headline::new("request, 100 clients / nginx", "connections", NGINX).at(100).target(AtMost(1.25)).plotted(),
+    Headline::new("request, 1,000 clients / nginx", "connections", NGINX).at(1000).target(AtMost(1.25)),
+    Headline::new("request, 64 clients / Envoy", "keep-alive", ENVOY).plotted(),
+    Headline::new("request, framed / HAProxy", "keep-alive", HAPROXY).row(NOVA_RELAYED),
+    Headline::new("request, 15 headers / HAProxy", "headers", HAPROXY).plotted(),
+    Headline::new("request, 15 headers / nginx", "headers", NGINX),
+    Headline::new("request, 1 client / HAProxy (p99)", "connections", HAPROXY).at(1).metric(P99Ms),
+    Headline::new("request, 1,000 clients / HAProxy (p99)", "connections", HAPROXY).at(1000).metric(P99Ms),
+    Headline::new("request, half capacity / HAProxy (p99)", "latency", HAPROXY).at(50).metric(P99Ms),
+    Headline::new("path with a new ID / repeated path", "unique-path", REPEATED).row(NEW_ID).target(AtMost(1.1)),
+    Headline::new("path with a new ID / HAProxy", "unique-path", HAPROXY).row(NEW_ID).plotted(),
+    Headline::new("uncached decision / repeated path", "unique-path", REPEATED).row(UNCACHED),
+    Headline::new("uncached decision / HAProxy", "unique-path", HAPROXY).row(UNCACHED).plotted(),
+    Headline::column("uncached decision, 100 rules / 1 rule", "rules", GrowthRatio).row(UNCACHED).at(100),
+    Headline::new("unary gRPC call / HAProxy", "grpc", HAPROXY).plotted(),
+    Headline::new("new mTLS connection / HAProxy", "new-connection", HAPROXY_BARE).plotted(),
+    Headline::new("1 MiB response / HAProxy", "megabyte", HAPROXY).plotted(),
+    Headline::new("TCP round trip / HAProxy", "tcp", HAPROXY).plotted(),
+    Headline::new("TCP round trip / Ghostunnel", "tcp", GHOSTUNNEL).plotted(),
+    Headline::new("idle mTLS connection / HAProxy (memory)", "idle-mtls", HAPROXY).metric(ConnectionKb),
+    Headline::new("egress request, plain / Envoy", "plain", ENVOY),
+    Headline::new("egress request, TLS / Envoy", "tls", ENVOY).plotted(),
+    Headline::new("egress request, credential / Envoy", "credential", ENVOY),
+    Headline::new("egress request, intercepted / Envoy", "intercepted", ENVOY),
+    Headline::new("new tunnel / Envoy", "new-tunnel", ENVOY),
+    Headline::new("bulk download / Envoy", "download", ENVOY),
+    Headline::new("bulk upload / Envoy", "upload", ENVOY),
+    Headline::new("bulk download, framed / Envoy", "download", ENVOY).row(NOVA_RELAYED),
+    Headline::new("bulk upload, framed / Envoy", "upload", ENVOY).row(NOVA_RELAYED),
+    Headline::new("idle proxy connection / Envoy (memory)", "idle-proxy", ENVOY).metric(ConnectionKb),
+    Headline::pair("containers, TCP, 1 client / 2 HAProxies", "pair-tcp", 1).target(AtMost(1.45)),
+    Headline::pair("containers, TCP, 32 clients / 2 HAProxies", "pair-tcp", 32).target(AtMost(1.45)).plotted(),
+    Headline::pair("containers, HTTP, 1 client / 2 HAProxies", "pair-http", 1),
+    Headline::pair("containers, HTTP, 32 clients / 2 HAProxies", "pair-http", 32).plotted(),
+    Headline::pair("containers, new connection / 2 HAProxies", "pair-connection", 1).plotted(),
+    Headline::pair("containers, 1 MiB response / 2 HAProxies", "pair-megabyte", 1),
+    Headline::column("call during a burst / the burst (time)", "burst", Ratio).target(AtMost(0.4)),
+    Headline::new("over the audit budget / within it (rate)", "audit-budget", WITHIN_BUDGET)
+        .row(OVER_BUDGET)
+        .at(1)
+        .metric(PerSecond)
+        .target(AtLeast(0.9)),
 ];
 
 /// A line of the summary.
@@ -48,50 +89,103 @@ const HEADLINES: [Headline; 21] = [
 pub(super) struct Outcome {
     label: &'static str,
     ratio: Spread,
-    /// The number of failed operations.
+    target: Option<Target>,
+    /// The number of failed operations, in both rows.
     errors: f64,
+    /// The index of its headline.
+    #[serde(skip)]
+    pub(super) position: usize,
 }
 
 impl Headline {
-    const fn new(label: &'static str, case: &'static str, row: &'static str) -> Self {
-        Self { label, case, row, parameter: None, metric: Ratio }
+    /// Compares the supervisor's CPU time with that of the row `baseline`.
+    const fn new(label: &'static str, case: &'static str, baseline: &'static str) -> Self {
+        Self { baseline: Some(baseline), ..Self::column(label, case, CpuUs) }
     }
 
-    const fn at(self, parameter: u32, metric: Metric) -> Self {
-        Self { parameter: Some(parameter), metric, ..self }
+    /// Compares the CPU time of the whole path between two apps.
+    const fn pair(label: &'static str, case: &'static str, clients: u32) -> Self {
+        Self::new(label, case, TWO_HAPROXIES).at(clients).metric(TotalUs)
     }
 
-    fn outcome(&self, table: &Table) -> Option<Outcome> {
+    /// Shows a ratio that the case has recorded.
+    const fn column(label: &'static str, case: &'static str, metric: Metric) -> Self {
+        Self { label, case, row: NOVA, parameter: None, metric, baseline: None, target: None, is_plotted: false }
+    }
+
+    const fn row(self, row: &'static str) -> Self {
+        Self { row, ..self }
+    }
+
+    const fn at(self, parameter: u32) -> Self {
+        Self { parameter: Some(parameter), ..self }
+    }
+
+    const fn metric(self, metric: Metric) -> Self {
+        Self { metric, ..self }
+    }
+
+    const fn target(self, target: Target) -> Self {
+        Self { target: Some(target), ..self }
+    }
+
+    const fn plotted(self) -> Self {
+        Self { is_plotted: true, ..self }
+    }
+
+    fn outcome(&self, table: &Table, position: usize) -> Option<Outcome> {
         let row = table.row(self.row, self.parameter)?;
-        Some(Outcome { label: self.label, ratio: row.spread(self.metric)?, errors: row.errors() })
+        let mut errors = row.errors();
+
+        let ratio = match self.baseline {
+            Some(baseline) => {
+                errors += table.row(baseline, self.parameter)?.errors();
+                Spread::new(&table.ratios(self.row, self.parameter, baseline, self.metric)?)
+            }
+            None => row.spread(self.metric)?,
+        };
+
+        Some(Outcome { label: self.label, ratio, target: self.target, errors, position })
     }
 }
 
 impl Outcome {
     fn cells(&self) -> Vec<String> {
-        // Failed operations are cheap, so they would flatter the ratio.
-        let result = if self.errors > 0.0 { format!("{} errors", self.errors) } else { self.ratio.to_string() };
-        vec![self.label.to_owned(), result]
+        let result = if self.is_valid() { self.ratio.to_string() } else { format!("{} errors", self.errors) };
+        let mut cells = vec![self.label.to_owned(), result];
+
+        let (target, is_met) = match self.target {
+            Some(AtMost(bound)) => (format!("<= {bound:.2}"), self.ratio.median <= bound),
+            Some(AtLeast(bound)) => (format!(">= {bound:.2}"), self.ratio.median >= bound),
+            None => return cells,
+        };
+
+        let verdict = if is_met && self.is_valid() { "yes" } else { "no" };
+        cells.extend([target, verdict.to_owned()]);
+        cells
+    }
+
+    /// Failed operations distort the ratio.
+    fn is_valid(&self) -> bool {
+        self.errors == 0.0
     }
 }
 
 /// Returns the lines of the summary that come from a case.
 pub(super) fn outcomes(case: &str, table: &Table) -> Vec<Outcome> {
-    let headlines = HEADLINES.iter().filter(|headline| headline.case == case);
-    headlines.filter_map(|headline| headline.outcome(table)).collect()
+    let headlines = HEADLINES.iter().enumerate().filter(|(_, headline)| headline.case == case);
+    headlines.filter_map(|(position, headline)| headline.outcome(table, position)).collect()
 }
 
 pub(super) fn render(outcomes: &[Outcome], format: Format) -> String {
-    format.render(vec!["CPU time, unless noted; lower is better", "ratio [range]"], outcomes.iter().map(Outcome::cells))
+    format.render(vec!["CPU time, unless noted", "ratio [range]", "target", "met"], outcomes.iter().map(Outcome::cells))
 }
 
-/// Plots the CPU ratios against other proxies.
+/// Plots the main CPU ratios against other proxies.
 pub(super) fn comparison_plot(outcomes: &[Outcome]) -> anyhow::Result<String> {
-    let groups = [" / HAProxy", " / Envoy"].map(|peer| {
-        let outcomes = outcomes.iter().filter(|outcome| outcome.label.ends_with(peer));
-        outcomes.map(|outcome| (outcome.label, outcome.ratio.median)).collect()
-    });
-    plot::ratios("nova's CPU time / the peer's (lower is better)", &groups)
+    let plotted = outcomes.iter().filter(|outcome| HEADLINES[outcome.position].is_plotted && outcome.is_valid());
+    let bars: Vec<_> = plotted.map(|outcome| (outcome.label, outcome.ratio.median)).collect();
+    plot::ratios("nova's CPU time / the peer's (lower is better)", &bars)
 }
 
 /// Plots a case against its parameter, if it has one.
@@ -108,16 +202,19 @@ pub(super) fn case_plot(case: &str, table: &Table) -> Option<anyhow::Result<Stri
 
     let cpu = "CPU per request, µs";
     let p99 = "99th percentile latency, ms";
-    let proxies = &[NOVA, HAPROXY];
+    let proxies = &PROXIES;
     let (axis, panels) = match case {
         "latency" => {
-            ("requests per second", vec![panel("Median latency, ms", proxies, P50Ms), panel(p99, proxies, P99Ms)])
+            ("% of the proxy's capacity", vec![panel("Median latency, ms", proxies, P50Ms), panel(p99, proxies, P99Ms)])
         }
-        "connections" => ("busy connections", vec![panel(cpu, proxies, CpuUs), panel(p99, proxies, P99Ms)]),
-        "rules" => ("rules for one caller and port", vec![panel(cpu, &["cached", "unique"], CpuUs)]),
+        "connections" => ("busy connections (log scale)", vec![panel(cpu, proxies, CpuUs), panel(p99, proxies, P99Ms)]),
+        "rules" => ("rules for one caller and port (log scale)", vec![panel(cpu, &[REPEATED, UNCACHED], CpuUs)]),
         "idle-endpoints" => {
             let lines = vec![("at start", line(NOVA, RssMib)), ("after 3 reloads", line(NOVA, ReloadedRssMib))];
-            ("idle endpoints", vec![panel("CPU, % of a core", &[NOVA], CpuPercent), Panel { title: "RSS, MiB", lines }])
+            (
+                "idle endpoints (log scale)",
+                vec![panel("CPU, % of a core", &[NOVA], CpuPercent), Panel { title: "RSS, MiB", lines }],
+            )
         }
         _ => return None,
     };
@@ -128,28 +225,49 @@ pub(super) fn case_plot(case: &str, table: &Table) -> Option<anyhow::Result<Stri
 mod tests {
     use super::*;
 
-    fn measured(headline: &Headline, values: &[(Metric, f64)]) -> Outcome {
+    fn measured(headline: &Headline, ratio: f64) -> Table {
         let mut table = Table::default();
-        table.record(headline.row, headline.parameter, values);
-        headline.outcome(&table).unwrap()
+        table.record(headline.row, headline.parameter, &[(headline.metric, ratio)]);
+        if let Some(baseline) = headline.baseline {
+            table.record(baseline, headline.parameter, &[(headline.metric, 1.0)]);
+        }
+        table
+    }
+
+    fn outcome(headline: &Headline, ratio: f64) -> Outcome {
+        headline.outcome(&measured(headline, ratio), 0).unwrap()
     }
 
     #[test]
     fn errors_replace_the_ratio() {
-        let outcome = measured(&HEADLINES[0], &[(Ratio, 0.1), (Metric::Errors, 2.0)]);
-        assert_eq!(outcome.cells()[1], "2 errors");
+        let headline = Headline::new("", "", NGINX).target(AtMost(1.0));
+        for row in [NOVA, NGINX] {
+            let mut table = measured(&headline, 0.1);
+            table.record(row, None, &[(Metric::Errors, 2.0)]);
+            assert_eq!(headline.outcome(&table, 0).unwrap().cells(), ["", "2 errors", "<= 1.00", "no"]);
+        }
+    }
+
+    #[test]
+    fn judges_targets_in_both_directions() {
+        for (target, verdict) in
+            [(AtMost(0.6), "yes"), (AtMost(0.4), "no"), (AtLeast(0.4), "yes"), (AtLeast(0.6), "no")]
+        {
+            let headline = Headline::new("", "", NGINX).target(target);
+            assert_eq!(outcome(&headline, 0.5).cells()[3], verdict);
+        }
     }
 
     #[test]
     fn every_headline_has_a_case() {
         for Headline { case: id, .. } in HEADLINES {
-            assert!(crate::bench::SUITES.iter().flat_map(|suite| suite.cases).any(|case| case.id == id), "{id}");
+            assert!(crate::bench::SUITES.iter().flat_map(|suite| suite.cases).any(|case| case.id == *id), "{id}");
         }
     }
 
     #[test]
     fn summary_fits_80_columns() {
-        let outcomes = HEADLINES.map(|headline| measured(&headline, &[(headline.metric, 10.1)]));
+        let outcomes: Vec<_> = HEADLINES.iter().map(|headline| outcome(headline, 10.1)).collect();
         let text = render(&outcomes, Format::Terminal);
         assert!(text.lines().all(|line| line.len() <= 80), "{text}");
     }

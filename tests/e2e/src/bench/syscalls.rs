@@ -91,7 +91,7 @@ pub(super) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     profiling::enforce(&mut node)?;
 
     let mut rounds = Vec::new();
-    for round in 1..=args.rounds.get() {
+    for round in 1..=args.rounds() {
         eprintln!("round {round}");
         rounds.push((measure_baseline(&node)?, measure_supervised(&node)?));
     }

@@ -17,12 +17,14 @@ pub(super) enum Metric {
     P99Ratio,
     /// The proxy's CPU time per operation.
     CpuUs,
-    /// The same, including the muxers and relays.
+    /// The same, including the other processes on the route.
     TotalUs,
     /// Memory per connection while the proxy may still have free heap to reuse.
     InitialKb,
     ConnectionKb,
-    /// CPU time or memory relative to the baseline row in the same round.
+    BurstMs,
+    SlowestCallMs,
+    /// The case's main metric, relative to its baseline in the same round.
     Ratio,
     /// CPU time relative to the row with the same name and the parameter 1, in the same round.
     GrowthRatio,
@@ -76,6 +78,8 @@ impl Metric {
             Self::TotalUs => ("total us", 1),
             Self::InitialKb => ("kB, first half", 1),
             Self::ConnectionKb => ("kB, second half", 1),
+            Self::BurstMs => ("burst ms", 0),
+            Self::SlowestCallMs => ("slowest call ms", 0),
             Self::Ratio => ("ratio [range]", 2),
             Self::GrowthRatio => ("against 1", 2),
             Self::Dials => ("dials", 3),
@@ -104,11 +108,23 @@ impl Table {
 
     /// Records the ratio of a row's `metric` to that of `baseline` for each round, if both rows were measured.
     pub(super) fn compare(&mut self, name: &'static str, parameter: Option<u32>, baseline: &str, metric: Metric) {
-        let rounds = |name| self.row(name, parameter)?.rounds.get(&metric);
-        let (Some(own), Some(baseline)) = (rounds(name), rounds(baseline)) else { return };
+        let Some(ratios) = self.ratios(name, parameter, baseline, metric) else { return };
         let column = if metric == Metric::P99Ms { Metric::P99Ratio } else { Metric::Ratio };
-        let ratios: Vec<_> = own.iter().zip(baseline).map(|(own, baseline)| (column, own / baseline)).collect();
+        let ratios: Vec<_> = ratios.into_iter().map(|ratio| (column, ratio)).collect();
         self.record(name, parameter, &ratios);
+    }
+
+    /// Returns the ratio of a row's `metric` to that of `baseline` for each round, if both rows were measured.
+    pub(super) fn ratios(
+        &self,
+        name: &str,
+        parameter: Option<u32>,
+        baseline: &str,
+        metric: Metric,
+    ) -> Option<Vec<f64>> {
+        let own = self.row(name, parameter)?.rounds.get(&metric)?;
+        let baseline = self.row(baseline, parameter)?.rounds.get(&metric)?;
+        Some(own.iter().zip(baseline).map(|(own, baseline)| own / baseline).collect())
     }
 
     /// Records [`Metric::GrowthRatio`] for each round, if both rows were measured.

@@ -19,8 +19,10 @@ use tokio_rustls::TlsConnector;
 
 /// The path of most requests.
 pub(super) const ORDER: &str = "/v1/orders/42";
-/// A placeholder for a path that is different in every request.
+/// A placeholder for a path that has a new ID in every request.
 pub(super) const UNIQUE_ORDER: &str = "/v1/orders/{id}";
+/// The same, but the dot keeps these paths from sharing a cached decision.
+pub(super) const UNCACHED_ORDER: &str = "/v1/orders/{id}.json";
 /// Maximum size of a CONNECT response head, in bytes.
 const MAX_HEAD_LEN: usize = 4096;
 

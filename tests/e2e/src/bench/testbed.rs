@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::Args;
+use super::audit_log::AuditLog;
 use super::client::Client;
 use super::target::{Target, Transport};
 use crate::lab::files::{write_secret, write_signing_key};
@@ -25,19 +26,19 @@ use crate::lab::wait_for;
 
 /// Worker threads per proxy.
 pub(super) const WORKERS: usize = 2;
-const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 const TRUST_DOMAIN: &str = "bench.test";
 /// Boot token shared by all guests.
 const TOKEN: [u8; 16] = [0xab; 16];
 
-/// A proxy process, as used by one route.
+/// A proxy's processes, as used by one route.
 #[derive(Clone, Default)]
 pub(super) struct Proxy {
-    pub(super) pid: u32,
-    /// The muxers and relays on the route. Their CPU time is reported separately.
-    pub(super) relay_pids: Vec<u32>,
+    pub(super) pids: Vec<u32>,
+    /// The other processes on the route, such as relays. Their CPU time is reported separately.
+    pub(super) other_pids: Vec<u32>,
     pub(super) version: String,
-    pub(super) audit_log: Option<PathBuf>,
+    pub(super) audit_log: Option<AuditLog>,
     pub(super) access_log: Option<PathBuf>,
 }
 
@@ -46,26 +47,21 @@ pub(super) struct Testbed {
     /// The CA of all workloads.
     pub(super) ca: Ca,
     bins: PathBuf,
-    /// Replacements for programs in `bins`.
-    programs: Vec<PathBuf>,
+    /// A replacement for the supervisor in `bins`.
+    supervisor: Option<PathBuf>,
     engine: Option<String>,
     processes: Vec<LabProcess>,
     dir: TempDir,
 }
 
 impl Proxy {
-    /// Checks that an audit log has `count` records of `kind`, so that the results include the cost of auditing. Then
-    /// truncates the log, which is open in append mode and would otherwise reach gigabytes.
+    /// Checks that an audit log has `count` full records of `kind`, and empties the logs.
     pub(super) fn finish_log(&self, kind: Option<&str>, count: usize) -> anyhow::Result<()> {
         if let (Some(log), Some(kind)) = (&self.audit_log, kind) {
-            wait_for("audit records", WAIT_TIMEOUT, || {
-                let records = fs::read_to_string(log)?.matches(&format!("\"kind\":\"{kind}\",\"")).count();
-                ensure!(records >= count, "counted {count} operations but found only {records} records");
-                Ok(())
-            })?;
+            log.take(kind, count)?;
         }
 
-        for log in self.audit_log.iter().chain(&self.access_log) {
+        if let Some(log) = &self.access_log {
             fs::File::create(log)?;
         }
 
@@ -75,7 +71,7 @@ impl Proxy {
 
 impl Testbed {
     /// Creates an empty testbed under `/var/tmp`, so that logs go to disk as on a real node.
-    pub(super) fn new(args: &Args, engine: Option<&str>) -> anyhow::Result<Self> {
+    pub(super) fn new(args: &Args) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("nova-bench-").tempdir_in("/var/tmp")?;
         let ca = workload_ca("bench CA");
         fs::create_dir_all(dir.path().join("svids/t"))?;
@@ -83,8 +79,8 @@ impl Testbed {
         write_signing_key(dir.path())?;
 
         let bins = std::path::absolute(&args.bins)?;
-        let programs = args.program.iter().map(std::path::absolute).collect::<Result<_, _>>()?;
-        Ok(Self { ca, bins, programs, engine: engine.map(str::to_owned), processes: Vec::new(), dir })
+        let supervisor = args.supervisor.as_ref().map(std::path::absolute).transpose()?;
+        Ok(Self { ca, bins, supervisor, engine: args.engine.clone(), processes: Vec::new(), dir })
     }
 
     pub(super) fn dir(&self) -> &Path {
@@ -162,7 +158,7 @@ impl Testbed {
         let pid = self.start("supervisor", &[&program, "run", "--config", &config])?;
         let engine = self.wait_for_bundle(1)? + if self.engine.is_none() { " (default)" } else { "" };
         let version = format!("{} with {engine}", stdout(Command::new(&program).arg("--version"))?.trim());
-        Ok(Proxy { pid, version, audit_log: Some(self.dir().join("audit.jsonl")), ..Proxy::default() })
+        Ok(Proxy { pids: vec![pid], version, audit_log: Some(AuditLog::in_dir(self.dir())), ..Proxy::default() })
     }
 
     /// Runs one of the supervisor's admin commands and returns its output.
@@ -209,13 +205,17 @@ impl Testbed {
         Ok((proxy, vec![muxer, relay]))
     }
 
-    fn program(&self, name: &str) -> String {
-        let replacement = self.programs.iter().find(|program| program.ends_with(name));
+    pub(super) fn program(&self, name: &str) -> String {
+        let replacement = self.supervisor.as_ref().filter(|_| name == "nova-supervisor");
         path_string(replacement.unwrap_or(&self.bins.join(name)))
     }
 
     /// Polls `probe` until it succeeds, a process exits or [`WAIT_TIMEOUT`] elapses.
-    fn wait_for<T>(&mut self, description: &str, probe: impl Fn(&Self) -> anyhow::Result<T>) -> anyhow::Result<T> {
+    pub(super) fn wait_for<T>(
+        &mut self,
+        description: &str,
+        probe: impl Fn(&Self) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
         wait_for(description, WAIT_TIMEOUT, || {
             self.processes.iter_mut().try_for_each(LabProcess::check_alive)?;
             probe(self)
@@ -224,11 +224,7 @@ impl Testbed {
 }
 
 fn supervisor_config() -> SupervisorConfig {
-    SupervisorConfig::default()
-        .set("node.workers", WORKERS)
-        .svid_files("svids", TRUST_DOMAIN)
-        .set("audit.bytes_per_hour", 1_000_000_000_000_i64)
-        .allow_loopback()
+    SupervisorConfig::default().set("node.workers", WORKERS).svid_files("svids", TRUST_DOMAIN).allow_loopback()
 }
 
 /// Returns the endpoints file's entry for a guest. Its link is framed unless it preserves `half_close`.
@@ -252,7 +248,7 @@ pub(super) fn spiffe_id(workload: &str) -> String {
     format!("spiffe://{TRUST_DOMAIN}/t/t/w/{workload}")
 }
 
-/// Returns an unused address, and never the same one twice, because both proxies listen with `SO_REUSEPORT`.
+/// Returns an unused address, and never the same one twice, because the proxies listen with `SO_REUSEPORT`.
 pub(super) fn free_address(ip: &str) -> anyhow::Result<SocketAddr> {
     static RETURNED: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
     loop {

@@ -15,7 +15,7 @@ use nova_proto::link::MAX_HYBRID_LINE_LEN;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::{TcpListener, UnixListener, UnixStream};
+use tokio::net::{TcpListener, TcpSocket, UnixListener, UnixStream};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
@@ -30,7 +30,9 @@ pub(super) const HUGE_BODY_CHUNKS: usize = 512;
 /// The bearer token that `/v1/locked` requires.
 pub(super) const BEARER_TOKEN: &str = "bench-key-0123456789abcdef";
 /// Maximum size of a request head, in bytes.
-const MAX_HEAD_LEN: usize = 8192;
+const MAX_HEAD_LEN: usize = 12 * 1024;
+/// Room for a whole burst of connections, so that no SYN is dropped.
+const BACKLOG: u32 = 4096;
 const BODY: &[u8; 44] = b"{\"order\": 42, \"state\": \"paid\", \"items\": 30}\n";
 
 /// Number of completed link handshakes, which includes the supervisor's health checks.
@@ -67,9 +69,18 @@ impl Upstream {
 
     /// Adds a loopback listener and returns its address.
     pub(super) fn listen_tcp(&mut self, tls: Option<TlsAcceptor>) -> anyhow::Result<SocketAddr> {
-        let listener = self.runtime.block_on(TcpListener::bind("127.0.0.1:0"))?;
+        self.listen_on(SocketAddr::from(([127, 0, 0, 1], 0)), tls)
+    }
+
+    /// Adds a TCP listener and returns its address.
+    pub(super) fn listen_on(&mut self, addr: SocketAddr, tls: Option<TlsAcceptor>) -> anyhow::Result<SocketAddr> {
+        let _context = self.runtime.enter();
+        let socket = TcpSocket::new_v4()?;
+        socket.bind(addr)?;
+
+        let listener = socket.listen(BACKLOG)?;
         let addr = listener.local_addr()?;
-        self.accept_loops.spawn_on(accept_tcp(listener, tls), self.runtime.handle());
+        self.accept_loops.spawn(accept_tcp(listener, tls));
         Ok(addr)
     }
 
@@ -95,14 +106,18 @@ impl Upstream {
     }
 
     /// Serves on a background thread until the process exits.
-    pub(super) fn serve(mut self) -> anyhow::Result<()> {
+    pub(super) fn serve(self) -> anyhow::Result<()> {
         std::thread::Builder::new().name("upstream".into()).spawn(move || {
-            // An accept loop ends only on failure.
-            if let Some(Err(error)) = self.runtime.block_on(self.accept_loops.join_next()).map(|result| result?) {
+            if let Err(error) = self.run() {
                 eprintln!("upstream: {error:#}");
             }
         })?;
         Ok(())
+    }
+
+    /// Serves on this thread until an accept loop fails.
+    pub(super) fn run(mut self) -> anyhow::Result<()> {
+        self.runtime.block_on(self.accept_loops.join_next()).context("the upstream has no listener")??
     }
 }
 

@@ -32,23 +32,57 @@ impl CpuTimer {
     }
 
     /// Returns the average number of cores in use since the start.
+    pub(super) fn cores(&self) -> anyhow::Result<f64> {
+        let elapsed = self.started.elapsed();
+        Ok(self.seconds()? / elapsed.as_secs_f64())
+    }
+
+    /// Returns the CPU time since the start.
     ///
     /// `schedstat` counts nanoseconds, but omits threads that have exited. `stat` includes them, so it provides a lower
     /// bound after allowing for the rounding of its two fields to ticks of 10 ms.
-    pub(super) fn cores(&self) -> anyhow::Result<f64> {
+    pub(super) fn seconds(&self) -> anyhow::Result<f64> {
         let now = Self::start(&self.pids)?;
         let before = |thread| self.thread_nanos.get(thread).copied().unwrap_or(0);
         let nanos: u64 = now.thread_nanos.iter().map(|(thread, nanos)| nanos.saturating_sub(before(thread))).sum();
         let ticks = now.ticks.saturating_sub(self.ticks + 2 * self.pids.len() as u64);
         let at_least = ticks as f64 / sysconf(SysconfVar::CLK_TCK)?.context("CLK_TCK")? as f64;
-        Ok((nanos as f64 / 1e9).max(at_least) / (now.started - self.started).as_secs_f64())
+        Ok((nanos as f64 / 1e9).max(at_least))
     }
 }
 
-/// Returns the resident memory of a process, in kB of 1,024 bytes.
-pub(super) fn memory_kb(pid: u32) -> anyhow::Result<f64> {
+/// Returns the resident memory of some processes, in kB of 1,024 bytes.
+pub(super) fn memory_kb(pids: &[u32]) -> anyhow::Result<f64> {
+    pids.iter().map(|pid| status_field(*pid, "VmRSS:").map(f64::from)).sum()
+}
+
+/// Returns the processes whose command line starts with `prefix`, and their descendants.
+pub(super) fn process_trees(prefix: &str) -> anyhow::Result<Vec<u32>> {
+    let mut found = Vec::new();
+    let mut children: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
+    for entry in std::fs::read_dir("/proc")? {
+        let Ok(pid) = entry?.file_name().to_string_lossy().parse::<u32>() else { continue };
+
+        // The process may have exited.
+        let Ok(command) = std::fs::read(format!("/proc/{pid}/cmdline")) else { continue };
+        let Ok(parent) = status_field(pid, "PPid:") else { continue };
+
+        if command.starts_with(prefix.as_bytes()) {
+            found.push(pid);
+        } else {
+            children.entry(parent).or_default().push(pid);
+        }
+    }
+
+    while let Some(more) = found.iter().find_map(|pid| children.remove(pid)) {
+        found.extend(more);
+    }
+    Ok(found)
+}
+
+fn status_field(pid: u32, name: &'static str) -> anyhow::Result<u32> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("VmRSS")?;
+    let line = status.lines().find_map(|line| line.strip_prefix(name)).context(name)?;
     Ok(line.trim().trim_end_matches("kB").trim().parse()?)
 }
 

@@ -32,6 +32,8 @@ enum Command {
     InGuest(lab::guest::InGuestArgs),
     /// Run the node checks (only inside the node VM)
     NodeVm(node_vm::Args),
+    #[command(hide = true, subcommand)]
+    BenchApp(bench::app::Args),
     #[command(hide = true)]
     Enter(lab::spawn::Args),
 }
@@ -54,6 +56,7 @@ fn run() -> anyhow::Result<ExitCode> {
         Command::Ovs => return ovs::run(),
         Command::InGuest(args) => return lab::guest::in_guest(&args),
         Command::NodeVm(args) => node_vm::run(&args),
+        Command::BenchApp(args) => bench::app::run(&args),
         Command::Enter(args) => lab::spawn::enter(&args),
     };
     result.map(|()| ExitCode::SUCCESS)

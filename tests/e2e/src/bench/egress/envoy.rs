@@ -1,16 +1,14 @@
 //! Configures Envoy as a forward proxy, with one listener per benchmark configuration.
 
-use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::Command;
 
 use serde_json::{Value, json};
 
 use super::{Hosts, LOCKED_PATH, ORDERS_PATH};
-use crate::bench::testbed::{Proxy, Testbed, WORKERS, path_string};
+use crate::bench::peers::envoy::{address, header, spawn};
+use crate::bench::testbed::{Proxy, Testbed};
 use crate::bench::upstream::BEARER_TOKEN;
-use crate::lab::spawn::stdout;
 
 /// Socket names in the testbed directory.
 pub(super) const PLAIN_SOCKET: &str = "envoy-open.sock";
@@ -23,19 +21,8 @@ pub(super) const INTERCEPT_SOCKET: &str = "envoy-look.sock";
 const MAX_CONNECTIONS: u32 = 20_000;
 
 pub(super) fn start(testbed: &mut Testbed, envoy: &Path, hosts: &Hosts, dns: SocketAddr) -> anyhow::Result<Proxy> {
-    let dir = testbed.dir().to_owned();
-    let file = dir.join("envoy.json");
-    fs::write(&file, serde_json::to_vec_pretty(&config(&dir, hosts, dns))?)?;
-    let envoy = path_string(envoy);
-    let workers = WORKERS.to_string();
-    let file = path_string(&file);
-    let argv = [&envoy, "--concurrency", &workers, "--disable-hot-restart", "--log-level", "error", "-c", &file];
-    let pid = testbed.start("envoy", &argv)?;
-
-    // envoy  version: <commit>/<version>/<state>/<build>/<TLS library>
-    let output = stdout(Command::new(&envoy).arg("--version"))?;
-    let version: Vec<_> = output.trim().rsplit(' ').next().unwrap_or_default().split('/').skip(1).collect();
-    Ok(Proxy { pid, version: format!("Envoy {}", version.join(" ")), ..Proxy::default() })
+    let config = config(testbed.dir(), hosts, dns);
+    spawn(testbed, envoy, &config)
 }
 
 fn config(dir: &Path, hosts: &Hosts, dns: SocketAddr) -> Value {
@@ -58,10 +45,6 @@ fn config(dir: &Path, hosts: &Hosts, dns: SocketAddr) -> Value {
     })
 }
 
-fn address(addr: SocketAddr) -> Value {
-    json!({"socket_address": {"address": addr.ip().to_string(), "port_value": addr.port()}})
-}
-
 fn allow_get(authority: &str, path: &str) -> Value {
     json!({"and_rules": {"rules": [
         header(":authority", authority), header(":method", "GET"),
@@ -71,10 +54,6 @@ fn allow_get(authority: &str, path: &str) -> Value {
 
 fn allow_connect(authority: &str) -> Value {
     json!({"and_rules": {"rules": [header(":authority", authority), header(":method", "CONNECT")]}})
-}
-
-fn header(name: &str, value: &str) -> Value {
-    json!({"header": {"name": name, "string_match": {"exact": value}}})
 }
 
 /// HTTP connection manager settings: RBAC permissions, routes and added headers.

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 
 use super::Args;
-use super::case::{Case, Denial, NOVA, NOVA_RELAYED, Pattern, Row, Suite};
+use super::case::{Case, Denial, ENVOY, NOVA, NOVA_RELAYED, Pattern, Row, Suite};
 use super::measure::{idle_memory, under_load};
 use super::table::Table;
 use super::target::{ORDER, Target, Transport, client_config, request_head};
@@ -55,7 +55,6 @@ pub(super) const SUITE: Suite = Suite {
 
 /// Connections per step of the memory measurement. From 660, the supervisor closes a guest's idle HTTP connections.
 const IDLE_COUNT: usize = 300;
-const ENVOY: &str = "Envoy";
 const ORDERS_PATH: &str = "/v1/orders/";
 const LOCKED_PATH: &str = "/v1/locked";
 
@@ -164,7 +163,7 @@ fn without_relay([envoy, nova, _]: [Row; 3]) -> Vec<Row> {
 impl Egress {
     /// Starts the upstream and the proxies.
     fn start(args: &Args) -> anyhow::Result<Self> {
-        let mut testbed = Testbed::new(args, args.engine.as_deref())?;
+        let mut testbed = Testbed::new(args)?;
         let dir = testbed.dir();
         let web_ca = Ca::permanent("web CA", None);
         let identity = web_ca.issue_pem(None, Some("*.bench.test")).combined();
@@ -183,8 +182,8 @@ impl Egress {
         let nova = testbed
             .start_nova(&format!("[resolver]\nservers = [\"{dns}\"]\n[credentials]\ndir = \"credentials\"\n"))?;
 
-        let (relay, relay_pids) = testbed.start_guest("y", None)?;
-        let nova_relayed = Proxy { relay_pids, ..nova.clone() };
+        let (relay, other_pids) = testbed.start_guest("y", None)?;
+        let nova_relayed = Proxy { other_pids, ..nova.clone() };
         let mut egress = Self { testbed, hosts, web_ca, envoy, nova, nova_relayed, relay };
         for row in egress.plain_requests() {
             egress.testbed.wait_for_response(&row.target)?;
@@ -257,7 +256,6 @@ fn caller(name: &str, ip: &str, half_close: bool) -> Value {
     let mut caller = endpoint(name, ip, half_close, &[]);
     caller["labels"] = json!({"bench": "caller"});
     caller["credentials"] = json!(["key"]);
-    caller["limits"] = json!({"lookups_per_second": 4000});
     caller
 }
 

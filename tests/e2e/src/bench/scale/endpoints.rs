@@ -32,16 +32,16 @@ pub(super) fn measure(args: &Args) -> anyhow::Result<Table> {
     let mut table = Table::default();
     let duration = HEALTH_INTERVAL.mul_f64(args.seconds.div_duration_f64(HEALTH_INTERVAL).ceil());
     for count in [10, 100, 1000].into_iter().filter(|count| args.selects_row(NOVA, Some(*count))) {
-        let mut testbed = Testbed::new(args, args.engine.as_deref())?;
+        let mut testbed = Testbed::new(args)?;
         let port = free_address("127.0.2.1")?.port();
         let addr = |n: u32| SocketAddr::from(([127, 0, 2 + (n / 250) as u8, 1 + (n % 250) as u8], port));
         let pods: Vec<_> = (0..count).map(|n| (format!("w{n}"), addr(n))).collect();
         let target = prepare(&testbed, &pods)?;
 
-        for round in 1..=args.rounds.get() {
+        for round in 1..=args.rounds() {
             let nova = testbed.start_nova("")?;
-            eprintln!("  round {round}, {count} endpoints (PID {})", nova.pid);
-            table.record(NOVA, Some(count), &measure_round(&mut testbed, nova.pid, &pods, &target, duration)?);
+            eprintln!("  round {round}, {count} endpoints (PID {:?})", nova.pids);
+            table.record(NOVA, Some(count), &measure_round(&mut testbed, &nova.pids, &pods, &target, duration)?);
             table.versions.insert(nova.version);
             testbed.reset()?;
         }
@@ -82,7 +82,7 @@ fn prepare(testbed: &Testbed, pods: &[(String, SocketAddr)]) -> anyhow::Result<T
 
 fn measure_round(
     testbed: &mut Testbed,
-    pid: u32,
+    pids: &[u32],
     pods: &[(String, SocketAddr)],
     target: &Target,
     duration: Duration,
@@ -98,12 +98,12 @@ fn measure_round(
 
     block_on(Client::connect_many(target, CONNECTIONS))?;
     sleep(SETTLE_TIME);
-    let cpu = CpuTimer::start(&[pid])?;
+    let cpu = CpuTimer::start(pids)?;
     LINK_HANDSHAKES.store(0, Ordering::Relaxed);
     sleep(duration);
     let cores = cpu.cores()?;
     let checks = LINK_HANDSHAKES.load(Ordering::Relaxed);
-    let initial_kb = memory_kb(pid)?;
+    let initial_kb = memory_kb(pids)?;
 
     for serial in 2..=BUNDLES {
         testbed.publish_bundle(serial)?;
@@ -112,7 +112,7 @@ fn measure_round(
     }
 
     sleep(SETTLE_TIME);
-    let reloaded_kb = memory_kb(pid)?;
+    let reloaded_kb = memory_kb(pids)?;
     let serving = testbed.admin(&["endpoints", "--json"])?.matches("SERVING").count();
     ensure!(serving == pods.len(), "only {serving} of {} endpoints are serving", pods.len());
 

@@ -1,21 +1,28 @@
-//! Scale benchmark: latency against the request rate, and cost against connections, rules and endpoints.
+//! Scale benchmark: latency against load, and cost against connections, rules and endpoints.
 //!
-//! Parameters grow geometrically, because the plots space them evenly.
+//! Parameters grow in equal steps or by equal factors, because the plots space them evenly.
 
 mod endpoints;
 
 use super::Args;
-use super::case::{Case, Pattern, Row, Suite};
-use super::ingress::Ingress;
+use super::case::{Case, HAPROXY, NGINX, NOVA, Pattern, Row, Suite};
+use super::ingress::{Ingress, REPEATED, UNCACHED};
+use super::load;
 use super::measure::under_load;
-use super::table::{Metric, Table};
-use super::target::ORDER;
+use super::table::{Metric, Table, median};
+use super::target::{ORDER, UNCACHED_ORDER};
+
+/// The proxies that these cases compare.
+pub(super) const PROXIES: [&str; 3] = [NOVA, HAPROXY, NGINX];
+/// Request rates, in percent of a proxy's capacity.
+const LOAD_SHARES: [u32; 3] = [25, 50, 75];
+const CAPACITY_ROUNDS: usize = 3;
 
 pub(super) const SUITE: Suite = Suite {
     name: "scale",
     description: include_str!("description.md"),
     cases: &[
-        Case { id: "latency", title: "Latency at fixed request rates", run: latency },
+        Case { id: "latency", title: "Latency at shares of each proxy's capacity", run: latency },
         Case { id: "connections", title: "Cost against busy connections", run: connections },
         Case { id: "rules", title: "Cost against rules", run: rules },
         Case { id: "idle-endpoints", title: "Cost against idle endpoints", run: endpoints::measure },
@@ -24,10 +31,32 @@ pub(super) const SUITE: Suite = Suite {
 
 fn latency(args: &Args) -> anyhow::Result<Table> {
     let ingress = Ingress::start(args)?;
-    let rows = [1500, 3000, 6000, 12_000].map(|rate| {
-        ingress.compare(ORDER).map(|row| Row { parameter: Some(rate), pattern: Pattern::FixedRate(rate), ..row })
-    });
-    under_load(args, rows.concat())
+
+    let mut rows = Vec::new();
+    for row in ingress.get(&PROXIES, ORDER) {
+        let capacity = capacity(args, &row)?;
+        for share in LOAD_SHARES {
+            let rate = (capacity * share).div_ceil(100);
+            rows.push(Row { parameter: Some(share), pattern: Pattern::FixedRate(rate), ..row.clone() });
+        }
+    }
+    rows.sort_by_key(|row| row.parameter);
+
+    // CPU times at different rates are not comparable.
+    let mut table = under_load(args, rows)?;
+    table.remove_column(Metric::Ratio);
+    Ok(table)
+}
+
+/// Returns the requests per second that a row reaches when its clients never pause.
+fn capacity(args: &Args, row: &Row) -> anyhow::Result<u32> {
+    let mut rates = Vec::new();
+    for _ in 0..CAPACITY_ROUNDS {
+        let sample = load::measure(row, args.seconds)?;
+        rates.push(sample.count as f64 / args.seconds.as_secs_f64());
+    }
+
+    Ok(median(rates).ceil() as u32)
 }
 
 fn connections(args: &Args) -> anyhow::Result<Table> {
@@ -35,9 +64,8 @@ fn connections(args: &Args) -> anyhow::Result<Table> {
     let busy = |count: u32, row| Row { parameter: Some(count), connections: count as usize, counts_dials: true, ..row };
     let mut rows = Vec::new();
     for count in [1, 10, 100, 1000] {
-        rows.extend(ingress.compare(ORDER).map(|row| busy(count, row)));
+        rows.extend(ingress.get(&PROXIES, ORDER).into_iter().map(|row| busy(count, row)));
     }
-    rows.push(busy(1000, ingress.host_app(ORDER)));
 
     let mut table = under_load(args, rows.clone())?;
     for row in rows {
@@ -54,14 +82,15 @@ fn rules(args: &Args) -> anyhow::Result<Table> {
     let mut rows = Vec::new();
     let counts = [1, 10, 100];
     for count in counts {
-        let ingress = Ingress::start_with(args, args.engine.as_deref(), count)?;
-        rows.extend(ingress.cache_rows("cached", "unique").map(|row| Row { parameter: Some(count), ..row }));
+        let ingress = Ingress::start_with(args, count)?;
+        let paths = ingress.path_rows(&[(REPEATED, ORDER), (UNCACHED, UNCACHED_ORDER)]);
+        rows.extend(paths.into_iter().map(|row| Row { parameter: Some(count), ..row }));
         running.push(ingress);
     }
 
     let mut table = under_load(args, rows)?;
     for count in counts {
-        table.record_growth("unique", count);
+        table.record_growth(UNCACHED, count);
     }
 
     table.remove_column(Metric::P50Ms);
