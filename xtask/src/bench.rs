@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::layout::Contents;
 use crate::stage::Stage;
 use crate::tools::ToolSet;
-use crate::{install, layout, lint, paths, report, setup};
+use crate::{layout, lint, paths, report, setup};
 
 /// Arguments of `cargo xtask bench`.
 #[derive(clap::Args)]
@@ -156,11 +156,11 @@ pub(crate) fn lab_command() -> anyhow::Result<Command> {
     // `nova-e2e` must not enable more features of their dependencies, or these would not be the installed programs.
     let packages = Contents::Basic.packages().into_iter().chain(["nova-e2e"]);
     let mut build = paths::cargo();
-    build.args(["build", "--profile", install::PROFILE, "--bins"]);
+    build.args(["build", "--profile", layout::INSTALL_PROFILE, "--bins"]);
     build.args(packages.flat_map(|package| ["-p", package]));
     report::build("building nova", &mut build)?;
 
-    let bins = paths::profile_dir(install::PROFILE)?;
+    let bins = paths::profile_dir(layout::INSTALL_PROFILE)?;
     let mut bench = Command::new(bins.join("nova-scenario"));
     bench.arg("bench").arg("--bins").arg(&bins).envs(Stage::default().env()?);
     Ok(bench)

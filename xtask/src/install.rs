@@ -12,8 +12,6 @@ use crate::layout::Contents;
 use crate::tools::ToolSet;
 use crate::{apparmor, layout, paths, report, setup, sudo};
 
-/// The Cargo profile of the installed programs.
-pub(crate) const PROFILE: &str = "from-source";
 const TOOL_SETS: [ToolSet; 2] = [ToolSet::Microvm, ToolSet::Nova];
 
 /// Arguments of `cargo xtask install`.
@@ -59,7 +57,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     }
 
     setup::install(&TOOL_SETS)?;
-    let profile = if args.debug { "dev" } else { PROFILE };
+    let profile = if args.debug { "dev" } else { layout::INSTALL_PROFILE };
 
     // An upgrade must not leave old tools behind, or take the Wasm engine from a node that uses it.
     let is_platform = args.platform || lib.join("nova-conform").exists();

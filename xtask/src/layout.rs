@@ -37,6 +37,8 @@ pub(crate) const SAMPLE_DIR: &str = "share/nova-runtime/etc";
 const PACKAGES: [&str; 6] =
     ["nova-relay", "nova-agent", "nova-supervisor", "nova-syscall-supervisor", "nova-policy", "nova-cli"];
 const PLATFORM_PACKAGES: [&str; 2] = ["nova-conformance", "nova-kata"];
+/// The Cargo profile of `cargo xtask install`.
+pub(crate) const INSTALL_PROFILE: &str = "from-source";
 /// The features of a release, which CI both lints and tests.
 pub(crate) const WASM: &str = "--features=nova-supervisor/wasm,nova-policy/wasm";
 pub(crate) const GUEST_PROGRAMS: [&str; 3] = ["nova-init", "nova-relay", "nova-shim"];
