@@ -25,6 +25,10 @@ pub const MIN_GUEST_PORT: u32 = 15000;
 pub const MAX_HYBRID_LINE_LEN: usize = 32;
 /// The line that nova-init prints to the microVM console once the relay is listening. The node agent waits for it.
 pub const RELAY_READY: &str = "nova-init: relay ready";
+/// The directory of a direct link in which supervisors listen. Each socket is named after its port.
+pub const HOST_SOCKET_DIR: &str = "host";
+/// The directory of a direct link in which the guest listens. It is the only one that the guest can write to.
+pub const GUEST_SOCKET_DIR: &str = "guest";
 
 /// Returns the request line that asks a hybrid vsock muxer to connect to guest port `port`.
 pub fn hybrid_connect(port: u32) -> String {

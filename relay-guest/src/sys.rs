@@ -204,9 +204,17 @@ pub(crate) fn attach_sysctl_filter(cgroup: BorrowedFd<'_>, program: &[[u8; 8]]) 
 /// Makes `fd` non-blocking and registers it with the current Tokio runtime.
 pub(crate) fn register(fd: OwnedFd) -> io::Result<tokio::io::unix::AsyncFd<OwnedFd>> {
     rustix::io::ioctl_fionbio(fd.as_fd(), true)?;
+    register_for(fd, tokio::io::Interest::READABLE | tokio::io::Interest::WRITABLE)
+}
+
+/// Registers a non-blocking `fd` with the current Tokio runtime, for the events in `interest`.
+pub(crate) fn register_for(
+    fd: OwnedFd,
+    interest: tokio::io::Interest,
+) -> io::Result<tokio::io::unix::AsyncFd<OwnedFd>> {
     // SAFETY: the `AsyncFd` owns the `OwnedFd` for its whole lifetime, so the descriptor cannot be closed or replaced
     // while registered.
-    unsafe { tokio::io::unix::AsyncFd::register(fd) }.map_err(io::Error::from)
+    unsafe { tokio::io::unix::AsyncFd::register_with_interest(fd, interest) }.map_err(io::Error::from)
 }
 
 #[cfg(test)]

@@ -32,7 +32,8 @@ impl WakeFilter {
         self.0.take_if(|flag| !flag.task.will_wake(cx.waker()));
         let new_flag = || Arc::new(WakeFlag { is_set: AtomicBool::new(true), task: cx.waker().clone() });
         let flag = self.0.get_or_insert_with(new_flag);
-        if !flag.is_set.swap(false, Ordering::AcqRel) {
+        // The load spares most calls an atomic write. A wakeup that it misses polls the task again.
+        if !flag.is_set.load(Ordering::Acquire) || !flag.is_set.swap(false, Ordering::AcqRel) {
             return Poll::Pending;
         }
 

@@ -9,7 +9,7 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, bail};
 use serde::{Deserialize, Serialize};
 
-use crate::{paths, report};
+use crate::{layout, lint, paths, report};
 
 /// Compiler flags that instrument every crate for libFuzzer.
 const COVERAGE_RUSTFLAGS: &str = "--cfg fuzzing -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
@@ -103,13 +103,30 @@ fn build(targets: &[String]) -> anyhow::Result<PathBuf> {
     let mut build = paths::cargo();
     build.args(["build", "--package", "nova-fuzz", "--no-default-features", "--features=libfuzzer", "--target", &host]);
 
+    let mut starts_nodes = false;
     for bin in read_manifest()?.bin.iter().filter(|bin| targets.contains(&bin.name)) {
+        starts_nodes |= bin.required_features.iter().any(|feature| feature == "nodes");
         build.args(["--bin", &bin.name, "--features", &bin.required_features.join(",")]);
     }
 
     build.env("CARGO_TARGET_DIR", &dir).env("RUSTFLAGS", COVERAGE_RUSTFLAGS).env("CARGO_PROFILE_DEV_OPT_LEVEL", "1");
     report::build("building the targets", &mut build)?;
-    Ok(dir.join(host).join("debug"))
+
+    let bins = dir.join(host).join("debug");
+    if starts_nodes {
+        add_supervisor(&bins)?;
+    }
+    Ok(bins)
+}
+
+/// Puts the tests' supervisor beside the targets. An instrumented one would not link without libFuzzer.
+fn add_supervisor(bins: &Path) -> anyhow::Result<()> {
+    let build = ["build", "--workspace", layout::WASM, lint::WITH_CLIPPY, "--bin=nova-supervisor"];
+    report::build("building the supervisor", paths::cargo().args(build))?;
+
+    let supervisor = paths::profile_dir("dev")?.join("nova-supervisor");
+    std::fs::copy(supervisor, bins.join("nova-supervisor")).context("failed to copy the supervisor")?;
+    Ok(())
 }
 
 fn host_triple() -> anyhow::Result<String> {

@@ -45,6 +45,14 @@ impl TokenBucket {
         self.acquire_at(self.now(), amount, rate, nanos(max_wait))
     }
 
+    /// Takes `amount` tokens at `rate` per second, even if that overdraws the bucket, and returns the new
+    /// [time to refill](Self::time_to_refill). It does not read the clock.
+    pub fn charge(&self, now: Instant, amount: u64, rate: u64) -> Duration {
+        let now = nanos(now.saturating_duration_since(self.origin));
+        self.acquire_at(now, amount, rate, u64::MAX);
+        Duration::from_nanos(self.full_at.load(Ordering::Relaxed).saturating_sub(now))
+    }
+
     /// Returns unused tokens to the bucket.
     pub fn release(&self, amount: u64, rate: u64) {
         let cost = cost(amount, rate);

@@ -93,6 +93,11 @@ pub enum Backend {
         /// Whether the vsock muxer propagates half-close. If not, connections are framed.
         half_close: bool,
     },
+    /// One Unix socket per port, shared with a container. The guest is identified by its socket directory.
+    Direct {
+        /// The UID that the relay must run as.
+        relay_uid: u32,
+    },
     /// No guest: the app runs on the node, and all ports lead to its single Unix socket.
     Uds {
         /// The socket file in the pod's directory, which the CSI driver creates.

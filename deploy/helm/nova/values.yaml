@@ -99,6 +99,7 @@ node:
   # The agent's port in the node's network namespace, for probes and metrics.
   port: 9464
   # TOML that is merged into the supervisors' configuration. See docs/reference/configuration.md.
+  # For example, "audit.bytes_per_hour = 20_000_000_000" sets the audit budget of each pod.
   extraConfig: ""
   # How long connections may stay open on a supervisor that an upgrade replaces, from 1 to 300.
   drainSeconds: 10

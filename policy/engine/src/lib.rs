@@ -16,6 +16,7 @@ pub mod data;
 pub mod decision;
 pub mod engine;
 pub mod explain;
+pub mod fold;
 pub mod input;
 pub mod method_guard;
 mod modules;
@@ -35,6 +36,9 @@ pub use self::modules::RefusedFunctionError;
 pub const REGO: &str = include_str!("../../rego/authz.rego");
 /// [`REGO`] compiled by OPA. Regenerate it with `cargo xtask policy-wasm`.
 pub const WASM: &[u8] = include_bytes!("../../rego/policy.wasm");
+
+/// Bundle file with the Wasm policy. Its presence selects the Wasm engine.
+pub const WASM_FILE: &str = "policy.wasm";
 
 /// Verifies a bundle's signature, scope, validity period and contents, and parses its Rego modules.
 pub fn verify(bundle: &[u8], options: &VerifyOptions<'_>) -> Result<VerifiedBundle, BundleError> {

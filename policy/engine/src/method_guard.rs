@@ -10,6 +10,9 @@ use thiserror::Error;
 /// Compared case-insensitively, because some servers accept lower case.
 pub(crate) const FORBIDDEN_METHODS: [&str; 3] = ["CONNECT", "TRACE", "TRACK"];
 
+/// The normalized names of the headers that [`is_override_header`] accepts.
+pub const OVERRIDE_HEADERS: [&str; 3] = ["x-http-method-override", "x-http-method", "x-method-override"];
+
 /// Methods that an override may name. A closed list keeps arbitrary header and query values out of the audit log.
 const OVERRIDABLE: [&str; 8] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "MERGE"];
 
@@ -55,6 +58,10 @@ pub fn method_override<'a>(
 ) -> Result<Option<&'static str>, MethodError> {
     let parameters = query.split(['&', ';']).filter(|parameter| !parameter.is_empty()).filter_map(|parameter| {
         let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
+        if !may_be_override(name) {
+            return None;
+        }
+
         let name = percent_decode(name).to_ascii_lowercase();
         // PHP skips leading spaces and stops at a NUL.
         let name = name.split('\0').next().unwrap_or_default().trim_start_matches([' ', '+']);
@@ -94,13 +101,19 @@ impl Deref for NormalizedName<'_> {
 /// Returns whether a header, given as a [`NormalizedName`], makes frameworks execute a method other than the authorized
 /// one.
 pub fn is_override_header(name: &str) -> bool {
-    matches!(name, "x-http-method-override" | "x-http-method" | "x-method-override")
+    OVERRIDE_HEADERS.contains(&name)
 }
 
 /// Returns whether a normalized query parameter is an override: `_method`, `_HttpMethod`, `$httpMethod` or an override
 /// header name.
 fn is_override_parameter(name: &str) -> bool {
     matches!(name, "-method" | "-httpmethod") || is_override_header(name)
+}
+
+/// Rules out most parameter names before they are decoded, which allocates.
+fn may_be_override(name: &str) -> bool {
+    const WORD: &[u8] = b"method";
+    name.contains('%') || name.as_bytes().windows(WORD.len()).any(|part| part.eq_ignore_ascii_case(WORD))
 }
 
 /// Percent-decodes once, leaving invalid escapes unchanged.
@@ -125,6 +138,7 @@ mod tests {
             "_method=PUT",
             "a&_METHOD=put",
             "%5Fmethod=%50UT",
+            "_m%65thod=PUT",
             "a=1&%20+.method=PUT",
             "_method%00x=PUT",
             "_HttpMethod=PUT",

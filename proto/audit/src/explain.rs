@@ -152,7 +152,7 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
             String::from("The guest's boot token did not match the endpoint's. The guest may be from an earlier boot.")
         }
         Reason::WrongPeer => {
-            String::from("The process that connected to the guest's socket is not the endpoint's VMM.")
+            String::from("The process that connected to the guest's socket is not the endpoint's VMM or relay.")
         }
         Reason::EndpointNotReady => format!("{workload} is starting or has stopped."),
         Reason::Draining => format!("{workload} was stopping, or its port was removed."),
@@ -313,7 +313,9 @@ fn explain_syscall(reason: SyscallReason) -> &'static str {
         SyscallReason::LogUnwritable => "The audit log could not be written. Free up disk space.",
         SyscallReason::RefusedInGuest => "The guest denied it because the syscall supervisor was not responding.",
         SyscallReason::Unanswered => "The syscall supervisor did not respond in time.",
-        SyscallReason::WrongPeer => "The process that connected to the guest's socket is not the endpoint's VMM.",
+        SyscallReason::WrongPeer => {
+            "The process that connected to the guest's socket is not the endpoint's VMM or relay."
+        }
         SyscallReason::BadHello => {
             "The guest opened a connection to the supervisor, but named no destination. This happens when it stops \
              or fails to start."

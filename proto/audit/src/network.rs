@@ -168,6 +168,12 @@ pub struct NetworkRecord {
     /// Number of records that a summary replaces.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
+    /// In a summary of repeated calls, the kind of the records that it replaces. `close` stands for whole streams.
+    #[serde(skip_serializing_if = "Code::is_absent")]
+    pub repeated_kind: Code<RecordKind>,
+    /// In a summary of repeated calls, the `decision_id` of a full record of the same call.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub repeated_id: String,
     /// Policy input not covered by other fields, as a JSON merge patch (RFC 7396).
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(test, schemars(with = "Map<String, Value>"))]
@@ -214,7 +220,7 @@ pub enum RecordKind {
     Close,
     /// The stream was still open when its process was killed. The next process writes this in place of `close`.
     Lost,
-    /// A count of suppressed records: denials, and connections on which nothing was allowed.
+    /// A count of suppressed records: denials, connections on which nothing was allowed, or repeated allowed calls.
     Summary,
 }
 
@@ -259,6 +265,21 @@ impl NetworkRecord {
     /// Logged in place of a path that could not be parsed. Unambiguous, because a real path starts with `/` or is `*`.
     pub const UNPARSED_PATH: &str = "unparsed";
 
+    /// Returns whether this is a summary of repeated allowed calls. Unlike other summaries, it describes the call.
+    pub fn is_repeat_summary(&self) -> bool {
+        self.kind == RecordKind::Summary && !self.repeated_kind.is_absent()
+    }
+
+    /// Returns the record's kind, or in a summary of repeated calls, the kind of the records that it replaces.
+    pub fn call_kind(&self) -> Option<RecordKind> {
+        if self.is_repeat_summary() { self.repeated_kind.known() } else { self.kind.known() }
+    }
+
+    /// Returns the ID that `replay` accepts for this call, or an empty string.
+    pub fn id(&self) -> &str {
+        if self.is_repeat_summary() { &self.repeated_id } else { &self.decision_id }
+    }
+
     /// Returns the result of the call for the app.
     pub fn outcome(&self) -> Outcome {
         let Some(verdict) = self.verdict.known() else { return Outcome::Allowed };
@@ -292,7 +313,7 @@ impl NetworkRecord {
 
     /// Returns whether the record is about a guest's connection to the supervisor.
     pub fn is_guest_link(&self) -> bool {
-        self.kind == RecordKind::Connection && self.direction == Direction::Egress
+        self.call_kind() == Some(RecordKind::Connection) && self.direction == Direction::Egress
     }
 
     /// Returns whether the callee's supervisor refused the call, and so has the record with the cause.

@@ -131,7 +131,7 @@ impl Record {
     /// Returns the ID that `replay` accepts, or an empty string.
     pub fn id(&self) -> &str {
         match self {
-            Self::Network(record) => &record.decision_id,
+            Self::Network(record) => record.id(),
             Self::Syscall(record) => &record.id,
             Self::Log(_) => "",
         }

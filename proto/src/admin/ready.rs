@@ -126,6 +126,8 @@ pub enum ProblemCode {
     AuditMaintenance,
     /// A workload's calls are delayed, because it exceeds its share of the audit log.
     AuditThrottled,
+    /// A workload's repeated calls are only counted, because it exceeds its share of the audit log.
+    AuditSummarized,
     /// A tenant is in audit mode.
     AuditMode,
     /// An SVID is valid for longer than `max_ttl`.

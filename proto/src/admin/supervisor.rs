@@ -95,6 +95,18 @@ pub struct EndpointView {
     pub svid_ttl_seconds: Option<u64>,
     /// Prerequisites for egress that this instance is missing.
     pub lacks: Vec<Prerequisite>,
+    /// The recent effects of its audit budget.
+    pub audit_budget: AuditBudgetView,
+}
+
+/// The effects that an endpoint's audit budget has had in the last ten seconds.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AuditBudgetView {
+    /// Whether repeated calls were counted instead of logged.
+    pub is_summarized: bool,
+    /// Whether calls were delayed.
+    pub is_throttled: bool,
 }
 
 /// A prerequisite for an endpoint's outbound calls.

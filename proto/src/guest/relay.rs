@@ -73,6 +73,11 @@ pub enum HostLink {
         /// The directory that contains the sockets.
         dir: PathBuf,
     },
+    /// Unix sockets `host/<port>` and `guest/<port>`, for a container.
+    Direct {
+        /// The directory that contains `host` and `guest`.
+        dir: PathBuf,
+    },
 }
 
 /// A target in the guest that the supervisor may connect to.

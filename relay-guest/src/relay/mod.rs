@@ -15,6 +15,7 @@ pub(crate) mod router;
 pub(crate) mod slots;
 pub(crate) mod stream;
 pub(crate) mod tun;
+mod unix_link;
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};

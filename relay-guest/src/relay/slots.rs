@@ -26,6 +26,9 @@ use super::stream::Stream;
 
 /// Total connect timeout, divided among the instances.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Connect timeout for each instance on a direct link. A dead instance fails at once there, so this is only the time
+/// allowed for a full backlog to make room.
+const BACKLOG_TIMEOUT: Duration = Duration::from_secs(8);
 /// Delay before also trying the next instance. Accepting normally takes under a millisecond, so a slower instance is
 /// hung or has a full backlog.
 const HEAD_START: Duration = Duration::from_millis(50);
@@ -159,7 +162,13 @@ impl SupervisorSlots {
     }
 
     async fn dial(&self, slot: &Slot, hello: &[u8]) -> io::Result<Stream> {
-        let slot_timeout = DIAL_TIMEOUT / u32::try_from(self.slots.len()).unwrap_or(1);
+        let slot_timeout = match self.link {
+            HostLink::Direct { .. } => BACKLOG_TIMEOUT,
+            HostLink::Vsock { .. } | HostLink::Unix { .. } => {
+                DIAL_TIMEOUT / u32::try_from(self.slots.len()).unwrap_or(1)
+            }
+        };
+
         let mut stream = timeout(slot_timeout, link::dial(&self.link, slot.port)).await??;
         timeout(HELLO_TIMEOUT, stream.write_all(hello)).await??;
         Ok(stream)

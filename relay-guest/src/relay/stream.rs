@@ -11,6 +11,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{Instant, sleep};
 use tokio_vsock::VsockStream;
 
+use super::unix_link::UnixLink;
 use crate::sys::unacked_bytes;
 
 /// Time without progress after which the relay stops waiting for the app to receive buffered data.
@@ -28,8 +29,10 @@ const MAX_VSOCK_WRITE: usize = 31 * 1024;
 pub(crate) enum Stream {
     /// A TCP connection to the app.
     Tcp(TcpStream),
-    /// A Unix connection to the app, or the link of a process guest.
+    /// A Unix connection to the app.
     Unix(UnixStream),
+    /// The link of a container or a process guest.
+    UnixLink(UnixLink),
     /// The link of a microVM.
     Vsock(VsockStream),
 }
@@ -71,6 +74,7 @@ macro_rules! delegate {
         match $stream {
             Stream::Tcp($inner) => $call,
             Stream::Unix($inner) => $call,
+            Stream::UnixLink($inner) => $call,
             Stream::Vsock($inner) => $call,
         }
     };

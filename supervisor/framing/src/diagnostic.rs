@@ -7,7 +7,7 @@ use std::fmt::{self, Write as _};
 use http::{HeaderMap, request};
 
 use crate::fields::check_field;
-use crate::head::HeadParser;
+use crate::head::{HeadLine, HeadParser};
 use crate::line::{Field, classify_bad_byte, is_token, next_line};
 use crate::{MessageLimits, RejectReason};
 
@@ -107,8 +107,8 @@ fn locate_in_head<'a>(bytes: &'a [u8], limits: &MessageLimits) -> Location<'a> {
             // A request may be preceded by an empty line.
             Ok(Some(line)) if number == 1 && line.text.is_empty() => return locate_in_head(&bytes[line.end..], limits),
             Ok(Some(line)) => match head.parse_line(line.text, limits) {
-                Ok(false) => index = line.end,
-                Ok(true) => break,
+                Ok(HeadLine::End) => break,
+                Ok(_) => index = line.end,
                 Err(_) => return Location::from_line(number, line.text),
             },
             Ok(None) => break,

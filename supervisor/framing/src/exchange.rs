@@ -216,6 +216,16 @@ impl ExchangeTracker {
         &self.responses
     }
 
+    #[inline]
+    pub(crate) fn request_validator_mut(&mut self) -> &mut Validator {
+        &mut self.requests
+    }
+
+    #[inline]
+    pub(crate) fn response_validator_mut(&mut self) -> &mut Validator {
+        &mut self.responses
+    }
+
     /// Rejects the request direction from outside the validator, for example on a timeout.
     pub(crate) fn reject_requests(&mut self, reason: RejectReason) {
         self.requests.reject(reason);

@@ -42,6 +42,16 @@ pub(crate) struct Framing {
     pub(crate) has_ambiguous_body: bool,
 }
 
+/// The properties of a complete head, besides its framing.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct HeadSummary {
+    /// 0 for a request.
+    pub(crate) status: u16,
+    pub(crate) is_http11: bool,
+    /// The target was escaped, so the reader receives a longer head than the one that was indexed.
+    pub(crate) is_escaped: bool,
+}
+
 /// The start line, which is `Pending` until it has been read. `blank` is set after one leading empty line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum StartLine {
@@ -58,6 +68,16 @@ enum BodySemantics {
     Undefined,
     /// The method never has a body.
     Forbidden,
+}
+
+/// One valid line of a head.
+pub(crate) enum HeadLine<'a> {
+    /// The empty line that may precede a request.
+    Blank,
+    Start,
+    Field(Field<'a>),
+    /// The empty line that ends the head.
+    End,
 }
 
 /// Parser state for one head.
@@ -112,19 +132,30 @@ impl HeadParser {
         !matches!(self.start, StartLine::Pending { .. })
     }
 
-    /// Parses the next line. Returns `true` for the empty line that ends the head.
-    pub(crate) fn parse_line(&mut self, line: &[u8], limits: &MessageLimits) -> Result<bool, RejectReason> {
+    pub(crate) fn summary(&self) -> HeadSummary {
+        let status = if let StartLine::Response { status } = self.start { status } else { 0 };
+        HeadSummary { status, is_http11: self.is_http11, is_escaped: self.needs_escaping }
+    }
+
+    /// Parses the next line.
+    pub(crate) fn parse_line<'a>(
+        &mut self,
+        line: &'a [u8],
+        limits: &MessageLimits,
+    ) -> Result<HeadLine<'a>, RejectReason> {
         match self.start {
             // RFC 9112 section 2.2: some old clients send one CRLF too many after a POST.
             StartLine::Pending { blank: false } if self.is_request && line.is_empty() => {
                 self.start = StartLine::Pending { blank: true };
+                Ok(HeadLine::Blank)
             }
-            StartLine::Pending { .. } if self.is_request => self.parse_request_line(line, limits)?,
-            StartLine::Pending { .. } => self.parse_status_line(line)?,
-            _ if line.is_empty() => return Ok(true),
-            _ => self.parse_field(line, limits)?,
+            StartLine::Pending { .. } if self.is_request => {
+                self.parse_request_line(line, limits).map(|()| HeadLine::Start)
+            }
+            StartLine::Pending { .. } => self.parse_status_line(line).map(|()| HeadLine::Start),
+            _ if line.is_empty() => Ok(HeadLine::End),
+            _ => self.parse_field(line, limits).map(HeadLine::Field),
         }
-        Ok(false)
     }
 
     fn parse_request_line(&mut self, line: &[u8], limits: &MessageLimits) -> Result<(), RejectReason> {
@@ -183,7 +214,7 @@ impl HeadParser {
         Ok(())
     }
 
-    fn parse_field(&mut self, line: &[u8], limits: &MessageLimits) -> Result<(), RejectReason> {
+    fn parse_field<'a>(&mut self, line: &'a [u8], limits: &MessageLimits) -> Result<Field<'a>, RejectReason> {
         self.field_count += 1;
         if self.field_count > limits.fields {
             return Err(RejectReason::TooManyHeaders);
@@ -193,16 +224,15 @@ impl HeadParser {
         self.has_odd_case |= self.is_request && fixed_case(field.name).is_some_and(|name| name != field.name);
 
         match field.name.len() {
-            4 if field.name_matches(b"host") => self.parse_host(&field),
-            6 if self.is_request && field.name_matches(b"expect") => self.parse_expect(&field),
-            7 if field.name_matches(b"upgrade") => {
-                self.upgrade |= requests_upgrade(field.value);
-                Ok(())
-            }
-            14 if field.name_matches(b"content-length") => self.parse_content_length(&field),
-            17 if field.name_matches(b"transfer-encoding") => self.parse_transfer_encoding(&field),
-            _ => Ok(()),
+            4 if field.name_matches(b"host") => self.parse_host(&field)?,
+            6 if self.is_request && field.name_matches(b"expect") => self.parse_expect(&field)?,
+            7 if field.name_matches(b"upgrade") => self.upgrade |= requests_upgrade(field.value),
+            14 if field.name_matches(b"content-length") => self.parse_content_length(&field)?,
+            17 if field.name_matches(b"transfer-encoding") => self.parse_transfer_encoding(&field)?,
+            _ => {}
         }
+
+        Ok(field)
     }
 
     fn parse_host(&mut self, field: &Field<'_>) -> Result<(), RejectReason> {

@@ -21,7 +21,8 @@
 //! valid, while body bytes are released as they arrive.
 //!
 //! [`ExchangeTracker`] pairs the requests and responses of one connection, so that responses to HEAD, CONNECT and
-//! upgrades are framed correctly. [`io::ValidatedIo`] wraps both around a stream.
+//! upgrades are framed correctly. [`io::ValidatedIo`] wraps both around a stream. Behind it is either hyper or a
+//! [`direct::Connection`], which uses the validator's results instead of parsing the messages again.
 //!
 //! For HTTP/2, [`CountedIo`] follows the frames of a connection to detect floods, and [`check_request`] validates the
 //! decoded fields.
@@ -31,11 +32,13 @@ mod closing;
 mod counted;
 pub mod deadline;
 mod diagnostic;
+pub mod direct;
 mod exchange;
 mod fields;
 mod frames;
 mod handle;
 mod head;
+mod index;
 mod inserts;
 pub mod io;
 mod line;

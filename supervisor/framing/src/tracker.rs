@@ -1,7 +1,8 @@
 //! The HTTP/1 framing state machine for one direction of a connection.
 
 use crate::chunk::{ChunkSizeLine, parse_chunk_end, parse_chunk_size};
-use crate::head::{BodyFraming, HeadParser};
+use crate::head::{BodyFraming, HeadLine, HeadParser};
+use crate::index::MessageIndex;
 use crate::line::{Field, next_line};
 use crate::sniff::check_prefix;
 use crate::{FeedProgress, MessageLimits, RejectReason, RequestKind, ValidatorEvent, ValidatorStep};
@@ -53,6 +54,7 @@ pub struct Validator {
     /// The replacement produced by the last step, if any.
     replacement: Option<Replacement>,
     has_ambiguous_body: bool,
+    index: Option<Box<MessageIndex>>,
 }
 
 impl Validator {
@@ -82,7 +84,30 @@ impl Validator {
             interim_count: 0,
             replacement: None,
             has_ambiguous_body: false,
+            index: None,
         }
+    }
+
+    /// Starts an empty index, if the validator is at the start of a message that is not a response to anything yet.
+    pub(crate) fn start_index(&mut self) {
+        if self.state != State::Head || self.request_kind.is_some() {
+            return;
+        }
+
+        // A partial head is parsed again, or its first fields would be missing from the index.
+        self.end_message();
+        self.line_start = 0;
+        self.scanned = 0;
+        self.index = Some(Box::default());
+    }
+
+    pub(crate) fn stop_index(&mut self) {
+        self.index = None;
+    }
+
+    #[inline]
+    pub(crate) fn index_mut(&mut self) -> Option<&mut MessageIndex> {
+        self.index.as_deref_mut()
     }
 
     /// Sets the kind of request that the next response belongs to.
@@ -322,9 +347,12 @@ impl Validator {
                 break;
             };
 
-            self.line_start = line.end;
-            if self.head.parse_line(line.text, &self.limits)? {
-                return self.finish_head(&input[..line.end]);
+            let offset = std::mem::replace(&mut self.line_start, line.end);
+            match (self.head.parse_line(line.text, &self.limits)?, &mut self.index) {
+                (HeadLine::End, _) => return self.finish_head(&input[..line.end]),
+                (HeadLine::Start, Some(index)) => index.set_start_line(offset..offset + line.text.len()),
+                (HeadLine::Field(field), Some(index)) => index.push_field(offset, &field),
+                (HeadLine::Blank, _) | (_, None) => {}
             }
         }
 
@@ -344,6 +372,13 @@ impl Validator {
             if self.interim_count > self.limits.interim_responses {
                 return Err(RejectReason::TooManyInterim);
             }
+        }
+
+        if let Some(index) = &mut self.index {
+            index.finish_head(release, framing, self.head.summary());
+        }
+
+        if framing.interim {
             self.head = HeadParser::response(framing.request_kind);
             return Ok(ValidatorStep { release, event: ValidatorEvent::Response { interim: true } });
         }
@@ -408,6 +443,11 @@ impl Validator {
             self.replacement = Some(Replacement { length, text: format!("{size:x}\r\n").into_bytes() });
         }
 
+        if let Some(index) = &mut self.index {
+            let length = self.replacement.as_ref().map_or(length, |replacement| replacement.text.len());
+            index.chunks.push_back(ChunkSizeLine { size, length, is_plain: true });
+        }
+
         self.line_start = 0;
         self.scanned = 0;
         self.trailer_lines = 0;
@@ -420,8 +460,12 @@ impl Validator {
         while let Some(line) =
             next_line(input, self.line_start, &mut self.scanned, self.limits.trailer_bytes).map_err(too_large)?
         {
-            self.line_start = line.end;
+            let offset = std::mem::replace(&mut self.line_start, line.end);
             if line.text.is_empty() {
+                if let Some(index) = &mut self.index {
+                    index.finish_trailers(line.end);
+                }
+
                 self.line_start = 0;
                 self.scanned = 0;
                 self.state = State::Ended;
@@ -433,6 +477,10 @@ impl Validator {
 
             if self.trailer_lines > self.limits.trailer_fields || !field.is_allowed_trailer() {
                 return Err(RejectReason::BadTrailer);
+            }
+
+            if let Some(index) = &mut self.index {
+                index.push_field(offset, &field);
             }
         }
 

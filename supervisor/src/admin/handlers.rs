@@ -69,6 +69,7 @@ fn endpoint_view(state: &AdminState, endpoint: &Endpoint) -> EndpointView {
             Backend::Vsock { cid } => format!("vsock cid {cid}"),
             Backend::Hybrid { file, half_close: true, .. } => format!("hybrid {file}"),
             Backend::Hybrid { file, half_close: false, .. } => format!("hybrid {file} framed"),
+            Backend::Direct { .. } => "direct".to_owned(),
             Backend::Uds { file } => format!("uds {}", file.as_str()),
         },
         stage: endpoint.stage().to_string(),
@@ -81,6 +82,7 @@ fn endpoint_view(state: &AdminState, endpoint: &Endpoint) -> EndpointView {
         memory: endpoint.memory.used(),
         svid_ttl_seconds: endpoint.svid.ttl_secs(SystemTime::now()),
         lacks: missing_resources(state, endpoint),
+        audit_budget: state.audit.upgrade().map(|audit| audit.budget_view(&spec.pod_uid)).unwrap_or_default(),
     }
 }
 

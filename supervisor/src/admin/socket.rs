@@ -28,11 +28,11 @@ pub(super) fn explain(state: &AdminState, pod: &str) -> Result<SocketView, Admin
     let spec = endpoint.spec();
     let view = match &spec.guest.backend {
         Backend::Uds { file } => probe(state, &spec, file),
-        Backend::Vsock { .. } | Backend::Hybrid { .. } if is_mismatched(&spec) => {
+        Backend::Vsock { .. } | Backend::Hybrid { .. } | Backend::Direct { .. } if is_mismatched(&spec) => {
             let reason = PhaseReason::Socket(UdsRejectReason::RuntimeMismatch);
             return Ok(SocketView { reason, message: RUNTIME_MISMATCH_MESSAGE.to_owned(), ..base_view(&spec) });
         }
-        Backend::Vsock { .. } | Backend::Hybrid { .. } => {
+        Backend::Vsock { .. } | Backend::Hybrid { .. } | Backend::Direct { .. } => {
             let remedy = "choose a pod whose backend is uds; `endpoints` lists them";
             let message = format!("pod {pod} runs in a guest and has no socket on the node");
             return Err(AdminError::new(ErrorCode::BadInput, message, remedy));

@@ -9,13 +9,13 @@ use std::sync::{Arc, Mutex};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use nova_daemon::guest::{HybridListener, UnknownGuests, VsockListener};
+use nova_daemon::guest::{PodListener, UnknownGuests, VsockListener};
 use nova_model::{Backend, Port};
 use nova_supervisor_config::{Config, CredentialConfig};
 use socket2::Socket;
 use tokio::sync::watch;
 
-use super::guests::{self, EgressAcceptor, HybridGuest, VsockGuest, VsockRegistry};
+use super::guests::{self, EgressAcceptor, UnixGuest, VsockGuest, VsockRegistry};
 use super::task::ScopedTask;
 use super::worker::SharedState;
 use super::{credential_failover, egress_sockets};
@@ -92,9 +92,13 @@ impl NodeDataPlane {
                 // Without novalet, the VMM most likely runs as the supervisor's own user.
                 let vmm_uid = vmm_uid.unwrap_or_else(|| nix::unistd::getuid().as_raw());
                 let path = self.links.root.join(spec.pod_uid.as_str()).join(file);
-                let with_path = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
-                let listener = HybridListener::bind(&path, self.host_port, vmm_uid).map_err(with_path)?;
-                Ok(Box::new(HybridGuest::listen(listener, acceptor)))
+                let listener = PodListener::bind_hybrid(&path, self.host_port, vmm_uid)?;
+                Ok(Box::new(UnixGuest::listen(listener, acceptor)))
+            }
+            Backend::Direct { relay_uid } => {
+                let dir = self.links.root.join(spec.pod_uid.as_str());
+                let listener = PodListener::bind_direct(&dir, self.host_port, *relay_uid)?;
+                Ok(Box::new(UnixGuest::listen(listener, acceptor)))
             }
             // Only the broker can share a socket between both instances. Without one, the app has no egress socket.
             Backend::Uds { .. } => {

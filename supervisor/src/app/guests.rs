@@ -10,7 +10,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use nova_audit::{Direction, Reason, RecordKind};
-use nova_daemon::guest::{AcceptOutcome, GuestSocket, HybridListener, UnknownGuests, VsockListener};
+use nova_daemon::guest::{AcceptOutcome, GuestSocket, PodListener, UnknownGuests, VsockListener};
 use nova_daemon::net::unix::UnixListener;
 use nova_daemon::pressure::AcceptBackoff;
 use tokio::sync::mpsc;
@@ -61,19 +61,23 @@ impl EgressAcceptor {
     }
 
     fn reject(&self, reason: Reason, accepted_at: Instant) {
+        // The accept loop may now pause, and handshakes should not wait for it.
+        self.endpoint.outbound_backlog.end_priority();
+
         let mut record = Record::open(&self.audit, RecordKind::Connection, Direction::Egress, &self.endpoint.spec());
         record.set_start_time(accepted_at);
         record.deny(reason);
     }
 
-    /// Runs the accept loop of a hybrid vsock guest.
+    /// Runs the accept loop of a guest that has its own listener.
     ///
     /// While the loop waits, new connections stay in this guest's listen backlog. The wait is brief, or lasts until the
     /// next second if the guest has exhausted its denial budget.
-    async fn accept_hybrid(self: Arc<Self>, listener: HybridListener) {
+    async fn accept_unix(self: Arc<Self>, listener: PodListener) {
         let mut backoff = self.workers.pressure().accept_loop();
         loop {
-            match backoff.next("a guest", || listener.accept()).await {
+            let accept = backoff.next("a guest", || listener.accept());
+            match self.endpoint.outbound_backlog.observe(accept).await {
                 AcceptOutcome::Guest(stream) => self.admit_and_dispatch(stream, None).await,
                 AcceptOutcome::WrongPeer => {
                     self.reject(Reason::WrongPeer, Instant::now());
@@ -87,7 +91,8 @@ impl EgressAcceptor {
     pub(super) async fn accept_egress_socket(self: Arc<Self>, listener: UnixListener, socket: EgressSocket) {
         let mut backoff = self.workers.pressure().accept_loop();
         loop {
-            let stream = backoff.next("an app", || listener.accept_socket()).await;
+            let accept = backoff.next("an app", || listener.accept_socket());
+            let stream = self.endpoint.outbound_backlog.observe(accept).await;
 
             // Keeps a drain from completing before the connection is counted.
             let accepting = self.endpoint.register_acceptor();
@@ -130,27 +135,27 @@ impl EgressAcceptor {
 
     /// Dispatches the admitted connections from the shared `AF_VSOCK` listener.
     async fn forward(self: Arc<Self>, mut admitted_rx: mpsc::UnboundedReceiver<AdmittedStream>) {
-        while let Some((stream, admitted)) = admitted_rx.recv().await {
+        while let Some((stream, admitted)) = self.endpoint.outbound_backlog.observe(admitted_rx.recv()).await {
             self.dispatch(stream, None, admitted).await;
         }
     }
 }
 
-/// The listener for one hybrid vsock guest. Dropping it removes the socket file.
-pub(super) struct HybridGuest {
+/// The listener for one guest on hybrid vsock or a direct link. Dropping it removes the socket file.
+pub(super) struct UnixGuest {
     socket: PathBuf,
     _accept_task: ScopedTask,
 }
 
-impl HybridGuest {
+impl UnixGuest {
     /// Starts accepting on the current runtime.
-    pub(super) fn listen(listener: HybridListener, acceptor: EgressAcceptor) -> Self {
+    pub(super) fn listen(listener: PodListener, acceptor: EgressAcceptor) -> Self {
         let socket = listener.path().to_owned();
-        Self { socket, _accept_task: ScopedTask::spawn(Arc::new(acceptor).accept_hybrid(listener)) }
+        Self { socket, _accept_task: ScopedTask::spawn(Arc::new(acceptor).accept_unix(listener)) }
     }
 }
 
-impl Drop for HybridGuest {
+impl Drop for UnixGuest {
     fn drop(&mut self) {
         // Remove the file now. By the time the aborted task ends, the path may belong to the next generation.
         let _ = std::fs::remove_file(&self.socket);

@@ -9,7 +9,9 @@ use nova_audit::{Direction, Reason, RecordKind, Verdict};
 use nova_daemon::metrics::{Buckets, DecisionLatency, Histogram, MetricsSnapshot, WorkloadCounters};
 use nova_proto::ids::WorkloadKey;
 
+use super::budget::BudgetEffect;
 use super::event::AuditEvent;
+use crate::endpoint::EndpointSpec;
 use crate::limits::memory;
 
 /// From a call to a local app to a slow download.
@@ -24,6 +26,7 @@ pub(super) struct TrafficCounters {
     records: WorkloadCounters<CounterKey, Totals>,
     /// Separate from `records`, so that allowed calls do not pay for hashing the rule.
     denials: WorkloadCounters<(CounterKey, String), u64>,
+    budget_effects: WorkloadCounters<BudgetEffect, u64>,
     decisions: DecisionLatency,
 }
 
@@ -72,9 +75,14 @@ impl TrafficCounters {
             if matches!(verdict, Verdict::Deny | Verdict::WouldDeny) {
                 // The kind is not a label of this metric.
                 let key = CounterKey { kind: RecordKind::Request, ..key };
-                self.denials.update(workload, (key, event.rule.clone()), |count| *count += 1);
+                self.denials.update(workload, (key, event.rule.to_string()), |count| *count += 1);
             }
         });
+    }
+
+    pub(super) fn count_budget_effect(&self, endpoint: &EndpointSpec, effect: BudgetEffect, calls: u64) {
+        let workload = endpoint.workload.spiffe_id.as_str();
+        memory::uncharged(|| self.budget_effects.update(workload, effect, |count| *count += calls));
     }
 
     pub(super) fn observe_decision(&self, duration: Duration) {
@@ -84,8 +92,13 @@ impl TrafficCounters {
     /// Adds the counters of `workloads`, given by SPIFFE ID, to `snapshot`.
     pub(super) fn measure(&self, snapshot: &mut MetricsSnapshot, workloads: &HashMap<String, WorkloadKey>) {
         let is_known = |id: &str| workloads.contains_key(id);
+        let mut budget_effects = self.budget_effects.sum(is_known);
+
         for (id, counts) in self.records.sum(is_known) {
             let WorkloadKey { tenant, name: workload } = &workloads[&*id];
+            let effects = budget_effects.remove(&id).unwrap_or_default();
+            measure_budget_effects(snapshot, &[("workload", workload), ("tenant", tenant)], &effects);
+
             for (key, totals) in &counts {
                 let Some((name, help)) = metric_family(key.kind) else { continue };
                 let direction = key.direction.as_str();
@@ -146,6 +159,19 @@ impl Totals {
             snapshot.histogram("nova_request_duration_seconds", help, labels, &REQUEST_BUCKETS, &self.request_latency);
         }
     }
+}
+
+fn measure_budget_effects(
+    snapshot: &mut MetricsSnapshot,
+    labels: &[(&str, &dyn Display)],
+    counts: &HashMap<BudgetEffect, u64>,
+) {
+    let summarized = counts.get(&BudgetEffect::Summarized).copied().unwrap_or(0);
+    let help = "Repeated allowed calls that were counted in a summary instead of logged.";
+    snapshot.counter("nova_audit_summarized_total", help, labels, summarized);
+
+    let throttled = counts.get(&BudgetEffect::Throttled).copied().unwrap_or(0);
+    snapshot.counter("nova_audit_throttled_total", "Calls that waited for the audit budget.", labels, throttled);
 }
 
 fn metric_family(kind: RecordKind) -> Option<(&'static str, &'static str)> {

@@ -5,20 +5,19 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use http::{HeaderMap, request};
 use nova_audit::{Detail, DetailCode, Direction, Reason, RecordKind, SkipAction, Verdict};
 use nova_engine::input::Input;
-use nova_framing::serialized_len;
 use nova_model::host::Authority;
 use nova_proto::ids::PodUid;
 use tracing::Span;
 use tracing::field::display;
 
 use super::event::{AuditEvent, SkippedAddr};
-use super::sink::{AuditSink, next_decision_id};
+use super::sink::{AuditSink, next_inline_id};
 use super::span::RecordSpan;
 use crate::endpoint::EndpointSpec;
 use crate::endpoint::services::Route;
+use crate::protocol::message::{Headers, RequestParts};
 use crate::protocol::trace_context::TraceId;
 
 /// Maximum addresses in a record besides the chosen one.
@@ -43,7 +42,7 @@ impl Entry {
         endpoint: &Arc<EndpointSpec>,
     ) -> Self {
         let mut event = Box::new(AuditEvent::new(kind, direction, endpoint));
-        event.decision_id = next_decision_id();
+        event.decision_id = next_inline_id();
 
         Self {
             sink: Arc::clone(sink),
@@ -67,11 +66,11 @@ impl Entry {
 
     /// Sets the ID that the caller's supervisor has for this call.
     pub(crate) fn set_call_id(&mut self, id: &str) {
-        id.clone_into(&mut self.event.call_id);
+        self.event.call_id = id.into();
     }
 
     /// Sets the trace ID from a request's headers, if they have a valid one.
-    pub(crate) fn set_trace_id(&mut self, headers: &HeaderMap) {
+    pub(crate) fn set_trace_id(&mut self, headers: &impl Headers) {
         self.event.trace_id = TraceId::from_headers(headers);
     }
 
@@ -122,7 +121,7 @@ impl Entry {
     }
 
     pub(crate) fn set_dest(&mut self, host: &str, port: u16) {
-        host.clone_into(&mut self.event.dest.host);
+        self.event.dest.host = host.into();
         self.event.dest.port = port;
     }
 
@@ -173,19 +172,19 @@ impl Entry {
     }
 
     pub(crate) fn set_request(&mut self, method: &str, path: &str) {
-        method.clone_into(&mut self.event.method);
-        path.clone_into(&mut self.event.path);
+        self.event.method = method.into();
+        self.event.path = path.into();
     }
 
     /// Records the sizes of the headers and the query. Call it before injection, which would reveal a secret's length.
-    pub(crate) fn measure_head(&mut self, head: &request::Parts) {
-        // A request with an MCP message is authorized twice, and its head changes in between.
+    pub(crate) fn measure_head(&mut self, head: &impl RequestParts) {
+        // A request can be authorized twice. With an MCP message, its head changes in between.
         if self.event.input.is_some() {
             return;
         }
 
-        self.event.header_bytes = serialized_len(&head.headers);
-        self.event.query_bytes = head.uri.query().map_or(0, str::len);
+        self.event.header_bytes = head.headers().serialized_len();
+        self.event.query_bytes = head.uri().query().map_or(0, str::len);
     }
 
     /// Records whether the app named no port and the call was upgraded to port 443.
@@ -256,7 +255,7 @@ impl Entry {
 
     /// Adopts a decision ID that was reported to the client before this record was opened.
     pub(crate) fn set_decision_id(&mut self, id: String) {
-        self.event.decision_id = id;
+        self.event.decision_id = id.into();
     }
 
     /// Sets the HTTP status sent to the client.
@@ -282,28 +281,31 @@ impl Entry {
     pub(super) fn write_open(&mut self) {
         self.event.kind = RecordKind::Open;
         self.event.close = None;
-        self.stamp();
-        self.write(true);
+        let now = self.stamp();
+        self.write(now, true);
         self.event.kind = RecordKind::Close;
         self.event.close = Some(Reason::Aborted);
     }
 
-    fn stamp(&mut self) {
+    /// Sets the time and duration, and returns the current instant, so that the sink need not read the clock again.
+    fn stamp(&mut self) -> Instant {
+        let now = Instant::now();
         self.event.time = SystemTime::now();
         self.event.served = self.served.get();
-        self.event.duration_us = u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX);
+        self.event.duration_us = u64::try_from(now.duration_since(self.started).as_micros()).unwrap_or(u64::MAX);
+        now
     }
 
-    fn write(&self, immediate: bool) {
-        self.sink.write(&self.event, immediate || matches!(self.event.verdict, Verdict::Deny | Verdict::Error));
+    fn write(&self, now: Instant, immediate: bool) {
+        self.sink.write(&self.event, now, immediate || matches!(self.event.verdict, Verdict::Deny | Verdict::Error));
     }
 }
 
 impl Drop for Entry {
     fn drop(&mut self) {
         self.span.finish(&self.event);
-        self.stamp();
+        let now = self.stamp();
         self.sink.counters.count(&self.event);
-        self.write(self.event.kind == RecordKind::Close);
+        self.write(now, self.event.kind == RecordKind::Close);
     }
 }

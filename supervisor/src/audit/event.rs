@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use compact_str::CompactString;
 use nova_audit::{Detail, Direction, NetworkRecord, Phase, Reason, RecordKind, SkipAction, Verdict};
 use nova_engine::decision::DecisionReason;
 use nova_engine::input::{AuditFields, Input};
@@ -12,13 +13,14 @@ use nova_model::host::Authority;
 use serde::Serialize;
 
 use crate::endpoint::EndpointSpec;
+use crate::limits::Source;
 use crate::protocol::trace_context::TraceId;
 
 /// The destination of a call.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Dest {
     /// The host name or address literal that the policy evaluated.
-    pub host: String,
+    pub host: CompactString,
     /// The port that the policy evaluated.
     pub port: u16,
     /// The Service, as `tenant/name`, and the name or address by which the app dialed it.
@@ -32,7 +34,7 @@ pub struct Dest {
 }
 
 /// An address of the destination that did not serve a call, and the reason.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize)]
 pub struct SkippedAddr {
     pub addr: SocketAddr,
     pub action: SkipAction,
@@ -41,19 +43,28 @@ pub struct SkippedAddr {
     pub detail: &'static str,
 }
 
+/// The full record whose repetitions a summary counts.
+#[derive(Debug, Clone)]
+pub struct RepeatedRecord {
+    pub kind: RecordKind,
+    pub decision_id: CompactString,
+}
+
 /// The contents of one audit record. Never includes a query string, body, raw header value or secret.
+///
+/// The strings that every request sets are stored inline if they are short, which saves their allocations.
 #[derive(Debug, Clone)]
 pub struct AuditEvent {
     pub time: SystemTime,
     pub kind: RecordKind,
     /// The ID of the decision, which is also reported to the client. Empty in a summary.
-    pub decision_id: String,
+    pub decision_id: CompactString,
     /// The ID of the caller's decision, as claimed by its supervisor. Only in ingress records.
-    pub call_id: String,
+    pub call_id: CompactString,
     /// From the request's `traceparent`. Not part of the decision input.
     pub trace_id: Option<TraceId>,
     /// Revision of the deciding bundle. A record can stay open for days, so it must not hold the bundle itself.
-    pub revision: String,
+    pub revision: CompactString,
     pub engine: &'static str,
     /// Direction relative to the workload.
     pub direction: Direction,
@@ -68,11 +79,11 @@ pub struct AuditEvent {
     pub dest: Dest,
     /// The type and name of a DNS query, such as `SRV _ldap._tcp.example.com`.
     pub query: String,
-    pub method: String,
+    pub method: CompactString,
     /// Canonical path, without the query. Empty if the path could not be parsed.
-    pub path: String,
+    pub path: CompactString,
     /// ID of the deciding rule.
-    pub rule: String,
+    pub rule: CompactString,
     pub verdict: Verdict,
     pub reason: Reason,
     /// A detail that refines `reason`, such as one from the request validator.
@@ -108,6 +119,8 @@ pub struct AuditEvent {
     pub close: Option<Reason>,
     /// Number of records that a summary replaces.
     pub count: Option<u64>,
+    /// Only in a summary of repeated calls, whose sizes and duration are totals.
+    pub repeated: Option<Box<RepeatedRecord>>,
     /// The canonical decision input. Only its hash and the parts not found in other fields are written, which is enough
     /// for a replay.
     pub input: Option<Arc<Input>>,
@@ -123,10 +136,10 @@ impl AuditEvent {
         Self {
             time: SystemTime::UNIX_EPOCH,
             kind,
-            decision_id: String::new(),
-            call_id: String::new(),
+            decision_id: CompactString::default(),
+            call_id: CompactString::default(),
             trace_id: None,
-            revision: String::new(),
+            revision: CompactString::default(),
             engine: "",
             direction,
             phase: None,
@@ -136,9 +149,9 @@ impl AuditEvent {
             src: None,
             dest: Dest::default(),
             query: String::new(),
-            method: String::new(),
-            path: String::new(),
-            rule: String::new(),
+            method: CompactString::default(),
+            path: CompactString::default(),
+            rule: CompactString::default(),
             verdict: Verdict::Deny,
             reason: Reason::Aborted,
             detail: None,
@@ -159,10 +172,16 @@ impl AuditEvent {
             duration_us: 0,
             close: None,
             count: None,
+            repeated: None,
             input: None,
             served: false,
             policy_reason: None,
         }
+    }
+
+    /// Returns the caller whose share of the budget pays for this record.
+    pub(super) fn source(&self) -> Source {
+        Source::new(self.src.map(|src| src.ip()))
     }
 
     /// Returns the parts of the decision input that other fields already contain.
@@ -268,12 +287,17 @@ impl AuditEvent {
         line.optional("grpc_status", self.grpc_status)?;
         line.optional("header_bytes", Some(self.header_bytes).filter(|bytes| *bytes > 0))?;
         line.optional("query_bytes", Some(self.query_bytes).filter(|bytes| *bytes > 0))?;
-        let is_single = self.kind != RecordKind::Summary;
-        line.optional("bytes_in", is_single.then_some(self.bytes_in))?;
-        line.optional("bytes_out", is_single.then_some(self.bytes_out))?;
-        line.optional("duration_us", is_single.then_some(self.duration_us))?;
+        let has_sizes = self.kind != RecordKind::Summary || self.repeated.is_some();
+        line.optional("bytes_in", has_sizes.then_some(self.bytes_in))?;
+        line.optional("bytes_out", has_sizes.then_some(self.bytes_out))?;
+        line.optional("duration_us", has_sizes.then_some(self.duration_us))?;
         line.text("close", self.close.map_or("", Reason::as_str))?;
         line.optional("count", self.count)?;
+
+        if let Some(repeated) = &self.repeated {
+            line.value("repeated_kind", &repeated.kind)?;
+            line.text("repeated_id", &repeated.decision_id)?;
+        }
 
         if let Some(input) = self.input.as_deref() {
             let patch = input.patch_against(&self.input_fields());
@@ -422,6 +446,7 @@ mod tests {
             duration_us: 5,
             close: Some(Reason::Reset),
             count: Some(6),
+            repeated: Some(Box::new(RepeatedRecord { kind: RecordKind::Request, decision_id: "a-0".into() })),
             input: Some(Arc::new(input)),
             served: true,
             policy_reason: Some(DecisionReason::Rule),

@@ -5,8 +5,8 @@
 //! immediately, and other records every [`FLUSH_INTERVAL`]. If the log cannot be written, [`AuditSink::is_writable`]
 //! returns false and new requests are denied.
 //!
-//! Submodules limit each endpoint's share of the disk, summarize floods of denials, count completed calls, and close
-//! streams that a killed process left open.
+//! Submodules limit each endpoint's share of the disk, summarize floods of denials and of repeated calls, count
+//! completed calls, and close streams that a killed process left open.
 
 mod budget;
 mod counts;
@@ -15,11 +15,12 @@ mod event;
 mod flood;
 mod record;
 mod recovery;
+mod repeats;
 mod sink;
 mod span;
 
 pub use entry::Entry;
-pub use event::{AuditEvent, Dest, SkippedAddr};
+pub use event::{AuditEvent, Dest, RepeatedRecord, SkippedAddr};
 pub use nova_daemon::audit::FLUSH_INTERVAL;
 pub use record::{AttemptRecord, Record, SentRecord};
 pub use recovery::LostStreamScan;

@@ -46,11 +46,11 @@ impl Record {
     /// Records an engine decision, along with its input and policy.
     pub(crate) fn set_decision(&mut self, policy: &Policy, input: &Arc<Input>, decision: &Decision) {
         let event = &mut *self.entry.event;
-        policy.revision().clone_into(&mut event.revision);
+        event.revision = policy.revision().into();
         event.engine = policy.engine_name();
         event.phase = Some(input.phase());
         event.input = Some(Arc::clone(input));
-        (*decision.rule_id).clone_into(&mut event.rule);
+        event.rule = (*decision.rule_id).into();
         (*decision.credential).clone_into(&mut event.credential);
         event.policy_reason = Some(decision.reason);
         event.site_message.clone_from(&decision.site_message);

@@ -8,26 +8,29 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
+use compact_str::CompactString;
 use nova_audit::RecordKind;
 use nova_daemon::audit::{AuditLog, LogDescription, RecordBuffer};
 use nova_daemon::component::Component;
 use nova_daemon::metrics::MetricsSnapshot;
-use nova_proto::admin::{Problem, ProblemCode};
+use nova_proto::admin::Problem;
+use nova_proto::admin::supervisor::AuditBudgetView;
 use nova_proto::ids::PodUid;
 use nova_proto::ids::WorkloadKey;
 use nova_supervisor_config::{AuditConfig, NodeConfig};
 use serde::Serialize;
 
-use super::budget::AuditBudgets;
+use super::budget::{AuditBudgets, BudgetEffect};
 use super::counts::TrafficCounters;
 use super::event::{AuditEvent, write_json_line};
-use super::flood::{self, FloodControl, Suppressed};
+use super::flood::{self, FloodControl, RecordWriter, Suppressed};
 use crate::endpoint::EndpointSpec;
+use crate::limits::Source;
 use crate::sync::lock;
 
 const SUMMARY_INTERVAL: Duration = Duration::from_secs(1);
 
-const AUDIT_LOG: LogDescription =
+pub(super) const AUDIT_LOG: LogDescription =
     LogDescription { name: "the audit log", impact: "new requests are denied until it is writable again" };
 
 /// A handle to the process's audit log. Clones write to the same log.
@@ -93,8 +96,8 @@ impl AuditSink {
         self.log.lost()
     }
 
-    /// Submits this thread's records if they are due. Every thread that writes records must call this every
-    /// [`super::FLUSH_INTERVAL`].
+    /// Submits this thread's records, and the summaries that are due. Every thread that writes records must call this
+    /// every [`super::FLUSH_INTERVAL`].
     pub fn tick(&self) {
         BUFFER.with_borrow_mut(|buffer| {
             self.write_summaries(buffer, false);
@@ -104,7 +107,10 @@ impl AuditSink {
 
     /// Submits this thread's records, so that a later [`Self::flush`] on any thread covers them.
     pub(crate) fn submit(&self) {
-        BUFFER.with_borrow_mut(|buffer| self.log.submit(&mut buffer.records));
+        BUFFER.with_borrow_mut(|buffer| {
+            self.write_repeats(buffer, true);
+            self.log.submit(&mut buffer.records);
+        });
     }
 
     /// Submits this thread's records, and waits until everything submitted so far is in the file.
@@ -119,13 +125,24 @@ impl AuditSink {
 
     /// Delays callers and endpoints that have exceeded their audit budget. Must be awaited before a call is decided.
     ///
-    /// `client_addr` is `None` for calls from the endpoint's own app.
-    pub(crate) async fn throttle(&self, endpoint: &EndpointSpec, client_addr: Option<SocketAddr>) {
+    /// `client_addr` is `None` for calls from the endpoint's own app. `path` is that of an HTTP request, without its
+    /// query, and empty for other calls. It only predicts whether the call will be summarized, so it may be unvalidated.
+    pub(crate) async fn throttle(&self, endpoint: &EndpointSpec, client_addr: Option<SocketAddr>, path: &str) {
+        let source = Source::new(client_addr.map(|addr| addr.ip()));
         let delay =
-            BUFFER.with_borrow(|buffer| buffer.flood_control.budget_delay(endpoint, client_addr, &self.budgets));
-        if !delay.is_zero() {
-            tokio::time::sleep(delay).await;
+            BUFFER.with_borrow(|buffer| buffer.flood_control.budget_delay(endpoint, source, path, &self.budgets));
+        if delay.is_zero() {
+            return;
         }
+
+        self.counters.count_budget_effect(endpoint, BudgetEffect::Throttled, 1);
+        self.budgets.for_endpoint(endpoint).report(BudgetEffect::Throttled, delay);
+        tokio::time::sleep(delay).await;
+    }
+
+    /// Returns the recent effects of an endpoint's budget.
+    pub(crate) fn budget_view(&self, pod: &PodUid) -> AuditBudgetView {
+        self.budgets.view(pod)
     }
 
     /// Yields to other tasks, since a denial has no other await point, or sleeps until the next second if the
@@ -151,13 +168,10 @@ impl AuditSink {
         }
     }
 
-    pub(super) fn write(&self, event: &AuditEvent, immediate: bool) {
-        BUFFER.with_borrow_mut(|buffer| {
-            if buffer.flood_control.try_suppress(event, self.denials_per_second, &self.budgets) {
-                return;
-            }
-            let bytes = self.log.append(&mut buffer.records, immediate, |out| event.write_line(out));
-            buffer.flood_control.record_write(event, bytes, &self.budgets);
+    pub(super) fn write(&self, event: &AuditEvent, now: Instant, immediate: bool) {
+        BUFFER.with_borrow_mut(|ThreadBuffer { records, flood_control }| {
+            let mut writer = RecordWriter { log: &self.log, records, budgets: &self.budgets, now, immediate };
+            flood_control.write(event, self.denials_per_second, &mut writer);
         });
     }
 
@@ -171,9 +185,17 @@ impl AuditSink {
         let _ = self.log.flush(records);
     }
 
+    fn write_repeats(&self, ThreadBuffer { records, flood_control }: &mut ThreadBuffer, force: bool) {
+        let now = Instant::now();
+        let mut writer = RecordWriter { log: &self.log, records, budgets: &self.budgets, now, immediate: false };
+        flood_control.write_repeats(force, &mut writer, &self.counters);
+    }
+
     /// Merges this thread's suppressed counts into the shared ones, and writes the summary records if they are due or
     /// `force` is set.
     fn write_summaries(&self, buffer: &mut ThreadBuffer, force: bool) {
+        self.write_repeats(buffer, force);
+
         let due = {
             let mut summaries = lock(&self.summaries);
             for suppressed in buffer.flood_control.take_suppressed() {
@@ -222,20 +244,22 @@ impl Component for AuditSink {
 
     /// Warns when the log's disk is nearly full, and about endpoints that exceed their budget.
     fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
-        self.log
-            .warning()
-            .into_iter()
-            .chain(self.budgets.warning().map(|message| Problem::new(ProblemCode::AuditThrottled, message)))
-            .collect()
+        let setting = if self.is_local_node { "NOVA_AUDIT_BYTES_PER_HOUR" } else { "[audit] bytes_per_hour" };
+        let summarized = self.budgets.warning(BudgetEffect::Summarized, setting);
+        let throttled = self.budgets.warning(BudgetEffect::Throttled, setting);
+        [self.log.warning(), summarized, throttled].into_iter().flatten().collect()
     }
 }
 
 /// Returns a new decision ID, made of a random per-thread prefix and a counter.
 pub fn next_decision_id() -> String {
-    // Large enough for most IDs.
-    let mut id = String::with_capacity(24);
-    ID_PREFIX.with(|prefix| id.push_str(prefix));
-    // Writing to a `String` cannot fail.
+    next_inline_id().into_string()
+}
+
+/// Like [`next_decision_id`], without an allocation.
+pub(super) fn next_inline_id() -> CompactString {
+    let mut id = ID_PREFIX.with(|prefix| CompactString::new(prefix));
+    // Writing to a string cannot fail.
     let _ = write!(id, "{:x}", ID_COUNT.replace(ID_COUNT.get() + 1));
     id
 }

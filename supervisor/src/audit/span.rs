@@ -21,7 +21,7 @@ impl RecordSpan {
             RecordKind::Connection => debug_span!(
                 parent: None,
                 "connection",
-                connection_id = event.decision_id,
+                connection_id = event.decision_id.as_str(),
                 direction = event.direction.as_str(),
                 workload = event.endpoint.workload.id.as_str(),
                 tenant = event.endpoint.workload.tenant.as_str(),
@@ -29,7 +29,7 @@ impl RecordSpan {
                 src = Empty,
                 peer = Empty,
             ),
-            _ => debug_span!("request", decision_id = event.decision_id),
+            _ => debug_span!("request", decision_id = event.decision_id.as_str()),
         });
 
         if span.is_disabled() {
@@ -59,7 +59,7 @@ impl RecordSpan {
 
         tracing::debug!(
             // A connection's record can adopt the ID that a malformed request was given.
-            decision_id = event.decision_id,
+            decision_id = event.decision_id.as_str(),
             verdict = event.verdict.as_str(),
             reason = event.reason.as_str(),
             detail = event.detail.map(Detail::as_str),

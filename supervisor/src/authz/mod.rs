@@ -3,13 +3,14 @@
 
 mod cache;
 mod credential;
+mod outcome;
 mod route;
 mod tenant;
 mod zone;
 
 use std::cell::RefCell;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Instant;
 
 use nova_audit::{DetailCode, Direction, Phase, Reason, Verdict};
@@ -17,11 +18,11 @@ use nova_engine::data::{AppCredentials, EgressTarget, UpstreamTls};
 use nova_engine::decision::{Decision, DecisionReason};
 use nova_engine::engine::{CaCertificates, Evaluator, Policy};
 use nova_engine::input::{Input, McpMessage};
-use nova_engine::transport::{self, PortClaim};
-use nova_model::Ceiling;
+use nova_engine::transport::PortClaim;
 
 use self::cache::DecisionCache;
 pub use self::credential::CredentialDenialReason;
+use self::outcome::{Evaluation, Outcome};
 pub(crate) use self::route::Router;
 pub(crate) use self::zone::{Answer, Zone};
 use crate::audit::{AuditSink, Record};
@@ -34,20 +35,13 @@ use crate::net::stream::PlaintextProof;
 use crate::policy::active::PolicyCell;
 
 /// Authorization for exactly the call described by `input`.
-///
-/// A permit can live as long as its connection, so it copies the parts of the bundle that it needs and does not keep
-/// the bundle in memory.
 #[must_use = "a permit has no effect unless it is used to dial"]
 #[derive(Clone)]
 pub struct Permit {
     input: Arc<Input>,
-    decision: Decision,
-    policy: Weak<Policy>,
+    outcome: Arc<Outcome>,
     /// The pod whose rules apply.
     endpoint: Arc<EndpointSpec>,
-    ceilings: Option<Arc<[Ceiling]>>,
-    target: Option<Arc<EgressTarget>>,
-    external_ca: Option<CaCertificates>,
     /// A thin pointer, since every open connection holds a permit.
     credentials: Option<Arc<Vec<GrantedCredential>>>,
     route: Option<Arc<Route>>,
@@ -58,37 +52,11 @@ pub struct Permit {
 }
 
 impl Permit {
-    fn new(
-        policy: &Arc<Policy>,
-        endpoint: &Arc<EndpointSpec>,
-        input: Arc<Input>,
-        decision: Decision,
-        credentials: Vec<GrantedCredential>,
-    ) -> Self {
-        let target = transport::dial_target(policy.data(), &input, &decision);
-        let external_ca = match &target {
-            Some(EgressTarget::External { ca: Some(name), .. }) => policy.external_cas().get(name).cloned(),
-            _ => None,
-        };
-
+    fn new(evaluation: Evaluation, endpoint: &Arc<EndpointSpec>, credentials: Vec<GrantedCredential>) -> Self {
+        let Evaluation { input, outcome } = evaluation;
+        let endpoint = Arc::clone(endpoint);
         let credentials = if credentials.is_empty() { None } else { Some(Arc::new(credentials)) };
-
-        let target = target.map(Arc::new);
-        let ceilings = policy.data().ceilings_of(input.subject()).cloned();
-        let policy = Arc::downgrade(policy);
-        Self {
-            input,
-            decision,
-            policy,
-            endpoint: Arc::clone(endpoint),
-            ceilings,
-            target,
-            external_ca,
-            credentials,
-            route: None,
-            only_http1: false,
-            is_https: false,
-        }
+        Self { input, outcome, endpoint, credentials, route: None, only_http1: false, is_https: false }
     }
 
     /// Narrows the permit to the addresses of a Service. A route to any other host or port than the authorized one is
@@ -126,17 +94,17 @@ impl Permit {
 
     /// Returns the bundle that made the decision. It is available at least until the deciding task first yields.
     pub fn policy(&self) -> Option<Arc<Policy>> {
-        self.policy.upgrade()
+        self.outcome.policy.upgrade()
     }
 
     /// Returns the ID of the granting rule, which is empty in the connect phase.
     pub fn rule(&self) -> &str {
-        &self.decision.rule_id
+        &self.outcome.decision.rule_id
     }
 
     /// Returns whether no rule matches the call, and an audit mode allows it.
     pub(crate) fn would_deny(&self) -> bool {
-        self.decision.would_deny
+        self.outcome.decision.would_deny
     }
 
     /// Returns the credentials to inject. The first is the rule's `credential`.
@@ -151,7 +119,7 @@ impl Permit {
 
     /// Returns the target of the granting egress rule, or `None` for ingress and the connect phase.
     pub fn target(&self) -> Option<&EgressTarget> {
-        self.target.as_deref()
+        self.outcome.target.as_deref()
     }
 
     /// Returns whether `new` reaches the same destination by the same route and still trusts every CA that `self`
@@ -172,7 +140,7 @@ impl Permit {
 
     /// Returns the CA certificates that the granting rule specifies for its destination.
     pub(crate) fn external_ca(&self) -> Option<&CaCertificates> {
-        self.external_ca.as_ref()
+        self.outcome.external_ca.as_ref()
     }
 
     /// Returns whether the supervisor starts TLS to the destination. Besides where the rule says so, it does for an
@@ -195,7 +163,7 @@ impl Permit {
     /// Returns the ping grant, if an ICMP rule granted this permit.
     pub(crate) fn ping(&self) -> Option<PingGrant> {
         let kind = self.input.icmp()?;
-        let rate_per_s = self.policy()?.icmp_rate(self.input.subject(), &self.decision.rule_id, kind)?;
+        let rate_per_s = self.policy()?.icmp_rate(self.input.subject(), &self.outcome.decision.rule_id, kind)?;
         Some(PingGrant { address: self.input.dest_host()?.parse().ok()?, rate_per_s })
     }
 }
@@ -273,11 +241,13 @@ impl Decider {
             return Err(Reason::AuditUnavailable);
         }
 
-        let input = attach_features(for_pod(&policy, input, record.pod_uid().as_str()), &self.features);
         let started = Instant::now();
-        let (input, decision) = self.evaluate_cached(&policy, record.pod_uid().as_str(), input);
+        let evaluation = self.evaluate(&policy, record.pod_uid().as_str(), &input);
         self.audit.observe_decision(started.elapsed());
-        record.set_decision(&policy, &input, &decision);
+
+        let input = &evaluation.input;
+        let decision = evaluation.decision();
+        record.set_decision(&policy, input, decision);
         let reason = Reason::from(decision.reason);
 
         let verdict = match (decision.allow, decision.would_deny) {
@@ -287,12 +257,12 @@ impl Decider {
         };
 
         if input.direction() == Direction::Egress {
-            record.set_detail(denial_hint(&input, reason));
+            record.set_detail(denial_hint(input, reason));
         }
 
         record.verdict(verdict, reason);
         let endpoint = Some(record.endpoint().as_ref());
-        let credentials = match credential::for_decision(&policy, &input, &decision, &self.credentials, endpoint) {
+        let credentials = match credential::for_decision(&policy, input, decision, &self.credentials, endpoint) {
             Ok(credentials) => credentials,
             Err(error) => {
                 record.deny(error.reason());
@@ -305,7 +275,7 @@ impl Decider {
             return Err(reason);
         }
 
-        let permit = Permit { is_https, ..Permit::new(&policy, record.endpoint(), input, decision, credentials) };
+        let permit = Permit { is_https, ..Permit::new(evaluation, record.endpoint(), credentials) };
         if plaintext.is_none() && permit.strips_tls() {
             record.deny(Reason::TlsDowngrade);
             return Err(Reason::TlsDowngrade);
@@ -316,21 +286,17 @@ impl Decider {
 
     /// Returns whether the active policy allows `input`, without issuing a permit or writing an audit record.
     pub(crate) fn would_allow(&self, pod_uid: &str, input: Input) -> bool {
-        self.current_policy().is_some_and(|policy| self.preview(&policy, pod_uid, input).1.allow)
+        self.current_policy().is_some_and(|policy| self.evaluate(&policy, pod_uid, &input).decision().allow)
     }
 
     /// Returns whether a request without a port goes to port 443, given its inputs for ports 80 and 443.
     pub(crate) fn prefers_https(&self, pod_uid: &str, http: Input, https: Input) -> bool {
         let Some(policy) = self.current_policy() else { return false };
-        let (http, on_http) = self.preview(&policy, pod_uid, http);
-        let (https, on_https) = self.preview(&policy, pod_uid, https);
+        let http = self.evaluate(&policy, pod_uid, &http);
+        let https = self.evaluate(&policy, pod_uid, &https);
 
-        PortClaim::of_https(policy.data(), &https, &on_https) > PortClaim::of_http(policy.data(), &http, &on_http)
-    }
-
-    fn preview(&self, policy: &Policy, pod_uid: &str, input: Input) -> (Arc<Input>, Decision) {
-        let input = attach_features(for_pod(policy, input, pod_uid), &self.features);
-        self.evaluate_cached(policy, pod_uid, input)
+        let http_claim = PortClaim::of_http(policy.data(), &http.input, http.decision());
+        PortClaim::of_https(policy.data(), &https.input, https.decision()) > http_claim
     }
 
     /// Returns whether the active policy still allows `permit`. Without an active policy, new calls are denied but open
@@ -338,28 +304,30 @@ impl Decider {
     pub fn still_allows(&self, permit: &Permit) -> bool {
         let Some(policy) = self.current_policy() else { return true };
         // A decision depends only on the bundle and the input.
-        if Arc::as_ptr(&policy) == permit.policy.as_ptr() {
+        if Arc::as_ptr(&policy) == permit.outcome.policy.as_ptr() {
             return true;
         }
 
-        let mut input = Arc::new(for_pod(&policy, Input::clone(&permit.input), permit.endpoint.pod_uid.as_str()));
-        let mut decision = self.reevaluate(&policy, &input);
-        if decision.reason == DecisionReason::NeedsMcpMessage {
+        let pod_uid = permit.endpoint.pod_uid.as_str();
+        let mut evaluation = self.evaluate(&policy, pod_uid, &permit.input);
+        if evaluation.decision().reason == DecisionReason::NeedsMcpMessage {
             // The body has gone unread, so a new tool rule leaves the request to the others.
-            input = Arc::new(Input::clone(&input).with_mcp(&McpMessage::new(McpMessage::UNPARSED)));
-            decision = self.reevaluate(&policy, &input);
+            let input = Input::clone(&permit.input).with_mcp(&McpMessage::new(McpMessage::UNPARSED));
+            evaluation = self.evaluate(&policy, pod_uid, &input);
         }
+
+        let new_permit = Permit::new(evaluation, &permit.endpoint, Vec::new());
+        let decision = &new_permit.outcome.decision;
 
         // The request was sent with a specific credential. A rule that names a different one authorizes a different
         // call.
         let same_credential =
             permit.credentials().first().is_none_or(|granted| granted.credential.name() == &*decision.credential);
-        let new_permit = Permit::new(&policy, &permit.endpoint, input, decision, Vec::new());
-        new_permit.decision.allow
+        decision.allow
             && same_credential
             && permit.is_target_preserved_by(&new_permit)
             && !permit.may_exceed_ceilings_of(&new_permit)
-            && credential::may_send(&policy, &new_permit.input, &new_permit.decision)
+            && credential::may_send(&policy, &new_permit.input, decision)
     }
 
     /// Releases this thread's cache and engine for a replaced bundle, even if no traffic arrives.
@@ -367,30 +335,19 @@ impl Decider {
         drop(self.current_policy());
     }
 
-    /// Evaluates `input` through the decision cache. Evaluation costs more than all other processing of a request
-    /// combined.
-    fn evaluate_cached(&self, policy: &Policy, endpoint: &str, input: Input) -> (Arc<Input>, Decision) {
-        if let Some(cached) = self.cache.borrow_mut().get(endpoint, &input) {
-            return cached;
-        }
-        let decision = self.evaluate(policy, &input);
-        let input = Arc::new(input);
-        self.cache.borrow_mut().insert(endpoint, &input, &decision);
-        (input, decision)
-    }
-
-    /// Re-evaluates the input of an existing permit. Most open streams and requests share their inputs, so this usually
-    /// hits the cache.
-    fn reevaluate(&self, policy: &Policy, input: &Arc<Input>) -> Decision {
-        // All endpoints with one subject get the same decisions, so it serves as the cache key.
-        let endpoint = input.subject();
-        if let Some((_, cached)) = self.cache.borrow_mut().get(endpoint, input) {
+    /// Completes `query` with the pod's subject and this supervisor's features, and evaluates it through the decision
+    /// cache. The engine costs more than all other processing of a request combined.
+    fn evaluate(&self, policy: &Arc<Policy>, pod_uid: &str, query: &Input) -> Evaluation {
+        if let Some(cached) = self.cache.borrow_mut().get(pod_uid, query) {
             return cached;
         }
 
-        let decision = self.evaluate(policy, input);
-        self.cache.borrow_mut().insert(endpoint, input, &decision);
-        decision
+        let input = attach_features(for_pod(policy, query.clone(), pod_uid), &self.features);
+        let decision = uncharged(|| self.engine.borrow_mut().decide(policy, &input));
+
+        let evaluation = Evaluation::new(policy, input, decision);
+        self.cache.borrow_mut().insert(pod_uid, query, &evaluation);
+        evaluation
     }
 
     /// Returns this thread's handle to the active bundle.
@@ -401,10 +358,6 @@ impl Decider {
             drop(self.engine.take());
         }
         cache.sync_policy(active.as_ref())
-    }
-
-    fn evaluate(&self, policy: &Policy, input: &Input) -> Decision {
-        uncharged(|| self.engine.borrow_mut().decide(policy, input))
     }
 }
 

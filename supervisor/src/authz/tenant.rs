@@ -16,7 +16,7 @@ impl Permit {
     }
 
     pub(crate) fn ceilings(&self) -> Option<&Arc<[Ceiling]>> {
-        self.ceilings.as_ref()
+        self.outcome.ceilings.as_ref()
     }
 
     pub(crate) fn tenant(&self) -> &str {
@@ -26,7 +26,7 @@ impl Permit {
     /// Returns whether the ceilings allow an address of the destination, whose name the policy has already checked.
     /// `owner` is the tenant of the pod or Service that has the address.
     pub(crate) fn is_within_ceilings(&self, address: IpAddr, port: Option<u16>, owner: Option<&str>) -> bool {
-        let Some(ceilings) = &self.ceilings else { return true };
+        let Some(ceilings) = &self.outcome.ceilings else { return true };
         let host = Host::from(address);
         let owner = owner.filter(|owner| *owner != self.tenant());
         let owner = owner.and_then(|owner| Host::parse(&format!("any.{owner}.svc")).ok());
@@ -49,8 +49,9 @@ impl Permit {
             (Some(EgressTarget::Cidr { .. }), _) => true,
         };
 
-        let known = self.ceilings.as_deref().unwrap_or_default();
-        let mut added = new.ceilings.as_deref().unwrap_or_default().iter().filter(|ceiling| !known.contains(ceiling));
+        let known = self.outcome.ceilings.as_deref().unwrap_or_default();
+        let mut added =
+            new.outcome.ceilings.as_deref().unwrap_or_default().iter().filter(|ceiling| !known.contains(ceiling));
         added.any(|ceiling| may_be_private || ceiling.deny.iter().any(has_public_addresses))
     }
 

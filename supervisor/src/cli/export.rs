@@ -116,7 +116,7 @@ impl Exporter {
 
         self.batch.entry(dir.clone()).or_default().push(json!({
             "location": location,
-            "decision_id": record.decision_id,
+            "decision_id": record.id(),
             "revision": revision,
             "input": input,
             "recorded": result_fields(&record),
@@ -151,7 +151,7 @@ fn recorded_input(record: &NetworkRecord) -> Result<Input, SkipReason> {
     if record.kind.is_absent() {
         return Err(SkipReason::BadInput);
     }
-    if record.kind == RecordKind::Summary {
+    if record.kind == RecordKind::Summary && !record.is_repeat_summary() {
         return Err(SkipReason::Summarized);
     }
 
@@ -174,7 +174,7 @@ fn recorded_input(record: &NetworkRecord) -> Result<Input, SkipReason> {
     }
 }
 
-/// Returns the fields of a record that `check.rego` compares with OPA's result.
+/// Returns the fields of a record that `check.rego` compares with OPA's result, and a summary's count.
 fn result_fields(record: &NetworkRecord) -> Value {
     without_absent(json!({
         "verdict": record.verdict,
@@ -182,6 +182,7 @@ fn result_fields(record: &NetworkRecord) -> Value {
         "policy_reason": record.policy_reason,
         "rule": record.rule,
         "credential": record.credential,
+        "count": record.count,
     }))
 }
 

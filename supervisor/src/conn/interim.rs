@@ -1,6 +1,7 @@
 //! Queue of interim (1xx) responses to relay to the client ahead of the final response.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Context;
 
@@ -20,6 +21,8 @@ pub struct InterimResponses(Arc<Shared>);
 #[derive(Default)]
 struct Shared {
     queue: Mutex<Queue>,
+    /// Whether anything has ever been queued. Lets most connections skip the lock.
+    is_used: AtomicBool,
     waker: AtomicWaker,
 }
 
@@ -34,7 +37,9 @@ struct Queue {
 impl InterimResponses {
     /// Resets the queue and its limits for a new exchange.
     pub fn reset(&self) {
-        *self.lock() = Queue::default();
+        if self.0.is_used.load(Ordering::Acquire) {
+            *self.lock() = Queue::default();
+        }
     }
 
     /// Queues a response received from the upstream.
@@ -50,17 +55,21 @@ impl InterimResponses {
             queue.responses.push_back(response);
         }
 
+        self.0.is_used.store(true, Ordering::Release);
         self.0.waker.wake();
     }
 
     /// Passes each queued response to `send`, and registers the task to be woken when another arrives.
     pub fn send(&self, cx: &Context<'_>, mut send: impl FnMut(Response<()>)) {
         self.0.waker.register(cx.waker());
-        loop {
-            // The lock is released before `send` runs.
-            let Some(response) = self.lock().responses.pop_front() else { return };
+        while let Some(response) = self.pop() {
             send(response);
         }
+    }
+
+    /// Takes the oldest queued response.
+    pub(crate) fn pop(&self) -> Option<Response<()>> {
+        if self.0.is_used.load(Ordering::Acquire) { self.lock().responses.pop_front() } else { None }
     }
 
     fn lock(&self) -> MutexGuard<'_, Queue> {

@@ -9,6 +9,7 @@
 
 pub(crate) mod body;
 mod close_watcher;
+pub(crate) mod direct;
 mod interim;
 mod limits;
 mod registry;
@@ -20,6 +21,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use nova_audit::{Direction, RecordKind};
@@ -120,8 +122,13 @@ pub struct Identified {
 pub async fn into_raw_stream(upgrade: OnUpgrade) -> Option<PrefixedStream> {
     let upgraded = upgrade.await.inspect_err(|error| log_cause!(error, "protocol upgrade failed")).ok()?;
     let parts = upgraded.downcast::<TokioIo<ValidatedIo<PrefixedStream>>>().ok()?;
-    let (stream, buffered) = parts.io.into_inner().into_parts();
+    Some(upgraded_stream(parts.io.into_inner(), parts.read_buf))
+}
+
+/// Unwraps a stream that has left HTTP. `read_buf` holds the bytes that hyper has read beyond the last head.
+pub(crate) fn upgraded_stream(io: ValidatedIo<PrefixedStream>, read_buf: Bytes) -> PrefixedStream {
+    let (stream, buffered) = io.into_parts();
     let (unread, stream) = stream.into_parts();
     // Concatenate in wire order: hyper's read buffer, the validator's buffer, then the unread part of the old prefix.
-    Some(PrefixedStream::new([parts.read_buf, buffered, unread].concat().into(), stream))
+    PrefixedStream::new([read_buf, buffered, unread].concat().into(), stream)
 }

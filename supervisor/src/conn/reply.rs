@@ -2,7 +2,7 @@
 //! about the node to external clients.
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
+use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body_util::Full;
 use nova_audit::{PublicReason, Reason};
 use nova_framing::RejectionDiagnostic;
@@ -11,10 +11,11 @@ use serde::Serialize;
 
 use super::body::ResponseBody;
 use crate::audit::{Entry, next_decision_id};
+use crate::protocol::message::Headers;
 use crate::protocol::preamble::{REFUSAL, Refusal};
 
 /// Response header that carries the decision ID.
-pub(crate) const DECISION_ID: &str = "x-nova-decision-id";
+pub(crate) const DECISION_ID: HeaderName = HeaderName::from_static("x-nova-decision-id");
 
 /// The ASCII bytes that are percent-encoded in a `grpc-message` value.
 const GRPC_MESSAGE_ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
@@ -51,8 +52,8 @@ pub(crate) enum ErrorFormat {
 
 impl ErrorFormat {
     /// Selects the format from the request's `Content-Type`.
-    pub(crate) fn from_headers(headers: &HeaderMap) -> Self {
-        let value = headers.get(header::CONTENT_TYPE).map_or(&b""[..], HeaderValue::as_bytes);
+    pub(crate) fn from_headers(headers: &impl Headers) -> Self {
+        let value = headers.value_of(header::CONTENT_TYPE).unwrap_or_default();
         match value.strip_prefix(b"application/grpc") {
             Some([] | [b'+' | b';' | b' ', ..]) => Self::Grpc,
             Some([b'-', b'w', b'e', b'b', ..]) => Self::GrpcWeb,

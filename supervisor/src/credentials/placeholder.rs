@@ -13,10 +13,11 @@ use std::sync::LazyLock;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, HeaderValue, header};
 use memchr::memmem;
 use percent_encoding::percent_decode_str;
 use zeroize::Zeroizing;
+
+use crate::protocol::message::{Headers, RequestParts};
 
 pub const PREFIX: &str = nova_model::PLACEHOLDER;
 /// Precomputed, because every header of every guest request is searched.
@@ -116,9 +117,9 @@ pub(super) fn is_in_head(head: &Parts, name: &str) -> bool {
 
 /// Returns the name in the first placeholder of a head. Searches headers, Basic credentials, and the target both raw
 /// and percent-decoded.
-pub fn find_in_head(head: &Parts) -> Option<String> {
-    find_in_headers(&head.headers).or_else(|| {
-        let target = head.uri.path_and_query().map_or("", |target| target.as_str());
+pub fn find_in_head(head: &impl RequestParts) -> Option<String> {
+    find_in_headers(head.headers()).or_else(|| {
+        let target = head.uri().path_and_query().map_or("", |target| target.as_str());
         match find_name(target.as_bytes()) {
             None if target.contains('%') => find_name(&Cow::from(percent_decode_str(target))),
             found => found,
@@ -126,12 +127,12 @@ pub fn find_in_head(head: &Parts) -> Option<String> {
     })
 }
 
-pub(super) fn find_in_headers(headers: &HeaderMap) -> Option<String> {
-    headers.iter().find_map(|(name, value)| find_in_header(name, value))
+pub(super) fn find_in_headers(headers: &impl Headers) -> Option<String> {
+    headers.fields().find_map(|(name, value)| find_in_header(name, value))
 }
 
-fn find_in_header(name: &HeaderName, value: &HeaderValue) -> Option<String> {
-    find_name(value.as_bytes()).or_else(|| find_name(&decode_basic(name, value)?))
+fn find_in_header(name: &[u8], value: &[u8]) -> Option<String> {
+    find_name(value).or_else(|| find_name(&decode_basic(name, value)?))
 }
 
 fn find_name(text: &[u8]) -> Option<String> {
@@ -139,9 +140,9 @@ fn find_name(text: &[u8]) -> Option<String> {
 }
 
 /// Decodes the credentials of an `Authorization: Basic` header.
-pub(super) fn decode_basic(name: &HeaderName, value: &HeaderValue) -> Option<Vec<u8>> {
-    let (scheme, encoded) = value.as_bytes().split_at_checked("Basic ".len())?;
-    let is_basic = name == header::AUTHORIZATION && scheme.eq_ignore_ascii_case(b"Basic ");
+pub(super) fn decode_basic(name: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Option<Vec<u8>> {
+    let (scheme, encoded) = value.as_ref().split_at_checked("Basic ".len())?;
+    let is_basic = name.as_ref().eq_ignore_ascii_case(b"authorization") && scheme.eq_ignore_ascii_case(b"Basic ");
     if is_basic { STANDARD.decode(encoded.trim_ascii()).ok() } else { None }
 }
 

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use http::{HeaderMap, HeaderValue};
+use http::HeaderValue;
 use nova_audit::{Phase, Reason};
 use tokio::io::AsyncReadExt;
 
@@ -14,6 +14,7 @@ use crate::authz::Permit;
 use crate::cause::log_cause;
 use crate::conn::reply::DECISION_ID;
 use crate::net::stream::{Stream, write_and_flush};
+use crate::protocol::message::Headers;
 use crate::protocol::preamble::{CALL_ID, Hello, REFUSAL, Refusal, Reply};
 use crate::tls::{ALPN_NOVA, HandshakeError};
 
@@ -72,31 +73,31 @@ pub(super) async fn greet(
 
 impl HttpUpstream {
     /// Adds the call ID to a request if the callee's supervisor will remove it again. Call this before each attempt.
-    pub(crate) fn set_call_id(&self, headers: &mut HeaderMap, call_id: &str) {
+    pub(crate) fn set_call_id(&self, headers: &mut impl Headers, call_id: &str) {
         if self.is_supervisor()
             && let Ok(mut value) = HeaderValue::from_str(call_id)
         {
             // Keeps a value that never repeats out of the HPACK table.
             value.set_sensitive(true);
-            headers.insert(CALL_ID, value);
+            headers.set(CALL_ID, &value);
         } else {
-            headers.remove(CALL_ID);
+            headers.unset(CALL_ID);
         }
     }
 
     /// Returns the reason if the callee's supervisor generated this response before any byte reached the app.
-    pub(crate) fn refusal(&self, headers: &HeaderMap) -> Option<Reason> {
+    pub(crate) fn refusal(&self, headers: &impl Headers) -> Option<Reason> {
         if !self.is_supervisor() {
             return None;
         }
 
-        let value = headers.get(REFUSAL)?;
+        let value = headers.value_of(REFUSAL)?;
         Refusal::from_header(value).map(Refusal::caller_reason)
     }
 
     /// Returns whether these are the headers of any error response that the callee's supervisor generated.
-    pub(crate) fn is_supervisor_error(&self, headers: &HeaderMap) -> bool {
-        self.is_supervisor() && headers.contains_key(DECISION_ID)
+    pub(crate) fn is_supervisor_error(&self, headers: &impl Headers) -> bool {
+        self.is_supervisor() && headers.has(DECISION_ID)
     }
 
     fn is_supervisor(&self) -> bool {

@@ -21,13 +21,17 @@ use super::balance::{Selection, record_unusable};
 use super::callee::{Greeting, greet};
 use super::happy_eyeballs::{CONNECTION_ATTEMPT_DELAY, race};
 use super::resolve::MAX_DIAL_ADDRESSES;
-use super::{Dialer, ParentProxy, UpstreamDialError, destination, destination_key, parent, reserve_destination};
+use super::{
+    Dialer, ParentProxy, UpstreamDialError, destination, destination_key, parent, record_dial, reserve_destination,
+};
 use crate::audit::Record;
 use crate::authz::Permit;
-use crate::endpoint::Endpoint;
+use crate::endpoint::{Endpoint, HandshakeKind};
 use crate::limits::addresses::{Address, AddressSet, REFRESH_INTERVAL};
-use crate::limits::circuit_breaker::{DestinationPermit, DialAttempt};
+use crate::limits::circuit_breaker::{Destination, DestinationPermit, DialAttempt};
 use crate::limits::dial_queue::Ticket;
+use crate::limits::memory;
+use crate::limits::outbound_handshakes::PendingDial;
 use crate::net::stream::Stream;
 
 /// How long an address may complete no handshake at all before the next one is tried as well.
@@ -59,9 +63,32 @@ struct OverdueGuard<'a, 'b> {
 }
 
 impl Dialer {
-    /// Connects to the destination of `permit` through the caller's circuit breaker.
-    pub(super) async fn dial(
+    /// Waits in the destination's handshake queue, and then dials. The wait comes first so that it counts towards no
+    /// timeout, ejection or circuit breaker, and so that a pool can still serve the request with another connection.
+    pub(super) async fn dial_in_turn(
         &self,
+        permit: &Permit,
+        caller: &Endpoint,
+        selection: &Selection,
+        ticket: Ticket,
+        record: &mut Record,
+    ) -> Result<Stream, Reason> {
+        let state = caller.circuit_breakers.get(&destination_key(permit));
+        let pending = self.handshake_queues.register(&state);
+        if permit.originates_tls() && pending.is_in_burst() {
+            queue_handshake(&pending, caller).await;
+        }
+
+        // Boxed, so that a queued dial does not hold the large future's memory.
+        let dial =
+            async |record: &mut Record| Box::pin(self.dial(&state, permit, caller, selection, ticket, record)).await;
+        record_dial(record, dial).await
+    }
+
+    /// Connects to the destination of `permit` through the caller's circuit breaker.
+    async fn dial(
+        &self,
+        state: &Arc<Destination>,
         permit: &Permit,
         caller: &Endpoint,
         selection: &Selection,
@@ -72,8 +99,7 @@ impl Dialer {
         let parent = self.parents.next_hop(target, destination(permit)?.0).parent()?;
 
         // Capacity comes first, because a pool may cancel the dial until its ticket is granted.
-        let state = caller.circuit_breakers.get(&destination_key(permit));
-        let capacity = Arc::new(reserve_destination(&state, caller, ticket).await?);
+        let capacity = Arc::new(reserve_destination(state, caller, ticket).await?);
         let mut attempt = state.begin_attempt().await.inspect_err(|_| {
             tracing::debug!("circuit breaker is open; reporting the failure of an earlier dial");
             record_unusable(&state.addresses, record);
@@ -275,6 +301,17 @@ impl Drop for OverdueGuard<'_, '_> {
             self.dial.eject(self.address, Reason::UpstreamTimeout, Some(DetailCode::Unresponsive));
         }
     }
+}
+
+async fn queue_handshake(pending: &PendingDial<'_>, caller: &Endpoint) {
+    // Near a limit, the rest of a burst is safer in the kernel's backlog, where it counts towards none.
+    if !caller.has_headroom() || memory::is_scarce() {
+        caller.outbound_backlog.end_priority();
+        return;
+    }
+
+    let _in_flight = caller.handshake_stats.start(HandshakeKind::Egress);
+    pending.wait_for_turn(&caller.outbound_backlog).await;
 }
 
 /// Returns the head start of a handshake with `address`. A probe gets less, since it is likely to fail.

@@ -8,6 +8,7 @@ mod failure;
 mod happy_eyeballs;
 mod health;
 mod http;
+mod http1;
 mod http1_fallback;
 mod http2;
 mod keepalive;
@@ -51,6 +52,7 @@ use crate::limits::addresses::Address;
 use crate::limits::circuit_breaker::{Destination, DestinationPermit};
 use crate::limits::dial_queue::Ticket;
 use crate::limits::links::LinkPermit;
+use crate::limits::outbound_handshakes::HandshakeQueues;
 use crate::net::addressing::Addressing;
 use crate::net::dns::Resolver;
 use crate::net::guest::AppConnector;
@@ -61,7 +63,11 @@ use crate::tls::{TlsVersions, TrustCell};
 pub use self::balance::Selection;
 pub use self::failure::UpstreamDialError;
 pub use self::health::check_health;
-pub use self::http::{HttpUpstream, ResponseTimeout, SendError, SendMarker, send};
+pub use self::http::HttpUpstream;
+pub(crate) use self::http::{
+    Attempt, DirectRequest, HyperRequest, OutboundRequest, ResponseTimeout, SendError, SendMarker, UpstreamResponse,
+    send,
+};
 pub use self::http2::InterimHandler;
 pub use self::key::PoolKey;
 pub use self::parent::{ParentProxies, ParentProxy, ParentProxyError};
@@ -101,6 +107,7 @@ pub struct Dialer {
     loopback_names: Vec<String>,
     fake_ip: FakeIpPolicy,
     tls: tls::TlsOriginator,
+    handshake_queues: HandshakeQueues,
     parents: Arc<ParentProxies>,
     pools: Rc<Pools>,
     http1_fallbacks: Http1FallbackCache,
@@ -120,6 +127,7 @@ impl Dialer {
             loopback_names: config.loopback_names,
             fake_ip: config.fake_ip,
             tls: tls::TlsOriginator::new(config.trust, config.versions),
+            handshake_queues: HandshakeQueues::default(),
             parents: config.parents,
             pools: Rc::default(),
             http1_fallbacks: Http1FallbackCache::default(),
@@ -230,8 +238,7 @@ impl Dialer {
         record: &mut Record,
     ) -> Result<Stream, Reason> {
         // Boxed, so that a tunnel's task does not keep the large future's memory.
-        let dial = async |record: &mut Record| Box::pin(self.dial(permit, caller, selection, ticket, record)).await;
-        let stream = record_dial(record, dial).await?;
+        let stream = Box::pin(self.dial_in_turn(permit, caller, selection, ticket, record)).await?;
         if let Some(address) = stream.address() {
             record.set_dialed_addr(address.addr());
         }

@@ -6,38 +6,49 @@
 //! and was sent on an idle connection that closed before any response (RFC 9110, section 9.2.2).
 
 use h2::Reason as ErrorCode;
-use http::Request;
+use http::{Request, request};
 use hyper::body::Body;
 
 use crate::conn::body::{BodyRecorder, RequestBody};
+use crate::protocol::message::{Message, RequestParts};
 
-/// A copy of a request's head, and the recorder of its body if it has one.
-pub(super) struct RetryCopy(Request<Option<BodyRecorder<RequestBody>>>);
+/// A request's head, and the recorder of its body if it has one.
+pub(crate) struct RetryCopy<H> {
+    head: H,
+    recorder: Option<BodyRecorder<RequestBody>>,
+}
 
-impl RetryCopy {
+impl RetryCopy<request::Parts> {
+    /// Copies the head of a request that hyper or h2 will consume.
     pub(super) fn from_request(request: &mut Request<RequestBody>) -> Self {
-        let body = if request.body().is_end_stream() { None } else { Some(request.body_mut().record()) };
-        let mut copy = Request::new(body);
-        *copy.method_mut() = request.method().clone();
-        *copy.uri_mut() = request.uri().clone();
-        *copy.version_mut() = request.version();
-        *copy.headers_mut() = request.headers().clone();
+        let (mut head, ()) = Request::new(()).into_parts();
+        head.method = request.method().clone();
+        head.uri = request.uri().clone();
+        head.version = request.version();
+        head.headers = request.headers().clone();
 
         // These hold the original case of the header names.
-        *copy.extensions_mut() = request.extensions().clone();
-        Self(copy)
+        head.extensions = request.extensions().clone();
+        Self::new(head, request.body_mut())
+    }
+}
+
+impl<H: RequestParts> RetryCopy<H> {
+    /// Keeps `head`, and starts recording `body`.
+    pub(super) fn new(head: H, body: &mut RequestBody) -> Self {
+        let recorder = if body.is_end_stream() { None } else { Some(body.record()) };
+        Self { head, recorder }
     }
 
     /// Returns whether the request has a safe method (RFC 9110, section 9.2.1) and no body.
     pub(super) fn is_safe(&self) -> bool {
-        self.0.method().is_safe() && self.0.body().is_none()
+        self.head.method().is_safe() && self.recorder.is_none()
     }
 
     /// Returns the request, or `None` if its body can no longer be replayed.
-    pub(super) fn into_request(self) -> Option<Box<Request<RequestBody>>> {
-        let (head, recorder) = self.0.into_parts();
-        let body = recorder.map_or_else(|| Some(RequestBody::default()), RequestBody::replay)?;
-        Some(Box::new(Request::from_parts(head, body)))
+    pub(super) fn into_message(self) -> Option<Message<H, RequestBody>> {
+        let body = self.recorder.map_or_else(|| Some(RequestBody::default()), RequestBody::replay)?;
+        Some(Message { head: self.head, body })
     }
 }
 

@@ -5,20 +5,11 @@ use http::{HeaderValue, Method, Request, Uri, Version, header};
 use hyper::body::Body;
 use nova_audit::Reason;
 
+use crate::protocol::message::Headers;
+
 /// Converts to HTTP/1.1, with the authority in `Host` and an origin-form target.
 pub(super) fn to_http1<B: Body>(request: &mut Request<B>) -> Result<(), Reason> {
-    let may_ignore_body = [Method::GET, Method::HEAD, Method::DELETE, Method::OPTIONS].contains(request.method());
-    if may_ignore_body && !request.body().is_end_stream() {
-        // A server that ignores the body of such a request would parse it as the next request, so close the connection
-        // afterwards.
-        request.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
-        if request.body().size_hint().exact().is_none() {
-            // hyper omits a GET body of unknown length unless this header is set.
-            request.headers_mut().insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
-        }
-    }
-
-    set_content_length(request);
+    BodyFraming::of(request.method(), request.body()).set_http1_headers(request.headers_mut());
     let Some(authority) = request.uri().authority() else { return Ok(()) };
     let host = HeaderValue::from_str(authority.as_str()).map_err(|_| Reason::BadDestination)?;
     let target = request.uri().path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
@@ -40,7 +31,7 @@ pub(super) fn to_http2<B: Body>(request: &mut Request<B>, scheme: &Scheme) -> Re
         parts.authority = Some(Authority::try_from(host.as_bytes()).map_err(|_| Reason::BadDestination)?);
     }
 
-    set_content_length(request);
+    BodyFraming::of(request.method(), request.body()).set_content_length(request.headers_mut());
 
     // An earlier attempt over HTTP/1.1 may have added these framing headers.
     request.headers_mut().remove(header::CONNECTION);
@@ -51,16 +42,45 @@ pub(super) fn to_http2<B: Body>(request: &mut Request<B>, scheme: &Scheme) -> Re
     Ok(())
 }
 
-/// Adds `Content-Length` if the length is known and the request has no framing header. A zero length is added only for
-/// methods that usually have a body, for which some servers would otherwise return 411.
-fn set_content_length<B: Body>(request: &mut Request<B>) {
-    let expects_body = [Method::POST, Method::PUT, Method::PATCH].contains(request.method());
-    let headers = request.headers();
-    if headers.contains_key(header::CONTENT_LENGTH) || headers.contains_key(header::TRANSFER_ENCODING) {
-        return;
+/// The properties of a request that determine its framing headers.
+pub(super) struct BodyFraming {
+    length: Option<u64>,
+    /// The method usually has a body.
+    is_expected: bool,
+    /// There is a body, although the method usually has none.
+    may_be_ignored: bool,
+}
+
+impl BodyFraming {
+    pub(super) fn of(method: &Method, body: &impl Body) -> Self {
+        let is_unexpected = matches!(*method, Method::GET | Method::HEAD | Method::DELETE | Method::OPTIONS);
+        Self {
+            length: body.size_hint().exact(),
+            is_expected: matches!(*method, Method::POST | Method::PUT | Method::PATCH),
+            may_be_ignored: is_unexpected && !body.is_end_stream(),
+        }
     }
-    if let Some(length) = request.body().size_hint().exact().filter(|length| *length > 0 || expects_body) {
-        request.headers_mut().insert(header::CONTENT_LENGTH, length.into());
+
+    pub(super) fn set_http1_headers(&self, headers: &mut impl Headers) {
+        if self.may_be_ignored {
+            // A server that ignores the body would parse it as the next request, so close the connection afterwards.
+            headers.set(header::CONNECTION, &HeaderValue::from_static("close"));
+            if self.length.is_none() {
+                // hyper omits a GET body of unknown length unless this header is set.
+                headers.set(header::TRANSFER_ENCODING, &HeaderValue::from_static("chunked"));
+            }
+        }
+
+        self.set_content_length(headers);
+    }
+
+    /// Adds `Content-Length` if the length is known and the request has no framing header. A zero length is added only
+    /// for methods that usually have a body, for which some servers would otherwise return 411.
+    fn set_content_length(&self, headers: &mut impl Headers) {
+        let Some(length) = self.length.filter(|length| *length > 0 || self.is_expected) else { return };
+        if !headers.has(header::CONTENT_LENGTH) && !headers.has(header::TRANSFER_ENCODING) {
+            headers.set(header::CONTENT_LENGTH, &length.into());
+        }
     }
 }
 

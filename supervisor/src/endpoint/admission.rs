@@ -118,8 +118,16 @@ impl Endpoint {
     /// Returns whether capacity is scarce enough that connections in direction `flow` should close after their response
     /// instead of being kept alive.
     pub(crate) fn is_crowded(&self, flow: Flow) -> bool {
-        let is_full = self.open_connections() >= self.max_connections().div_ceil(4) * 3;
-        is_full || (flow == Flow::FromGuest && self.links.is_crowded())
+        self.is_nearly_full() || (flow == Flow::FromGuest && self.links.is_crowded())
+    }
+
+    /// Returns whether the endpoint and the process are both well below their connection limits.
+    pub(crate) fn has_headroom(&self) -> bool {
+        !self.is_nearly_full() && self.share.may_keep_borrowing()
+    }
+
+    fn is_nearly_full(&self) -> bool {
+        self.open_connections() >= self.max_connections().div_ceil(4) * 3
     }
 }
 

@@ -41,6 +41,7 @@ use crate::limits::flow::Flow;
 use crate::limits::handshakes::HandshakeLimiter;
 use crate::limits::links::LinkLimiter;
 use crate::limits::memory::EndpointMemory;
+use crate::limits::outbound_handshakes::AcceptBacklog;
 use crate::limits::ping_limiter::PingLimiter;
 pub use crate::limits::ping_limiter::{MAX_OUTSTANDING_PINGS, PingPermit};
 use crate::sync::lock;
@@ -84,6 +85,7 @@ pub struct Endpoint {
     pub(super) links: Arc<LinkLimiter>,
     pings: Arc<PingLimiter>,
     accept_limiter: AcceptLimiter,
+    pub(crate) outbound_backlog: AcceptBacklog,
     to_guest: TokenBucket,
     from_guest: TokenBucket,
     /// Memory held by the endpoint's connections, by source.
@@ -150,6 +152,7 @@ impl Endpoint {
             links,
             pings: Arc::default(),
             accept_limiter: AcceptLimiter::default(),
+            outbound_backlog: AcceptBacklog::default(),
             to_guest: TokenBucket::default(),
             from_guest: TokenBucket::default(),
             memory: EndpointMemory::new(budget.memory()),

@@ -13,6 +13,7 @@ pub(crate) mod flow;
 pub(crate) mod handshakes;
 pub(crate) mod links;
 pub(crate) mod memory;
+pub(crate) mod outbound_handshakes;
 pub(crate) mod ping_limiter;
 
 pub(crate) use self::fair_queue::Source;

@@ -26,7 +26,7 @@ const BACKLOG_TIMEOUT: Duration = Duration::from_secs(8);
 /// Opens connections to the apps on this node.
 #[derive(Debug, Clone)]
 pub struct AppConnector {
-    /// Parent of the per-pod directories that hold hybrid vsock sockets.
+    /// Parent of the per-pod directories that hold the guests' Unix sockets.
     pub root: PathBuf,
     /// The vsock port that the relay listens on in every guest.
     pub guest_port: u32,
@@ -67,8 +67,8 @@ impl From<OpenError> for HealthError {
                  0660 after bind"
             }
             OpenError::Guest(DialError::WrongPeer(_)) => {
-                "wrong_peer: the VM's socket is served by another user; set vmm_uid in the endpoint's \
-                 backend to the VMM's uid"
+                "wrong_peer: the guest's socket is served by another user; set vmm_uid or relay_uid in the \
+                 endpoint's backend to the uid of the VMM or the relay"
             }
             OpenError::Guest(DialError::Transport(error)) if error.kind() == ErrorKind::PermissionDenied => {
                 "permission denied: give the supervisor's user write access to the socket in the pod's directory"
@@ -147,6 +147,11 @@ impl AppConnector {
                 socket: self.root.join(endpoint.pod_uid.as_str()).join(file),
                 vmm_uid: Some(vmm_uid.unwrap_or_else(|| nix::unistd::getuid().as_raw())),
                 half_close: *half_close,
+            },
+            Backend::Direct { relay_uid } => Transport::Direct {
+                dir: self.root.join(endpoint.pod_uid.as_str()),
+                server_uid: Some(*relay_uid),
+                framed: true,
             },
             Backend::Uds { file } => return AppLocation::Node(file),
         };

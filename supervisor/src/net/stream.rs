@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use nova_daemon::guest::GuestStream;
 use nova_daemon::sys;
 use nova_framing::deadline::LazyTimer;
@@ -305,6 +306,12 @@ impl PrefixedStream {
         if let Stream::Tcp(tcp) = &self.inner {
             set_reset_on_close(tcp, reset);
         }
+    }
+
+    /// Ends the stream gracefully if that is possible without waiting, as it is when nothing is queued.
+    pub(crate) fn try_shutdown(&mut self) {
+        // Otherwise the peer sees a truncated stream, which is all that an error could say.
+        let _ = tokio::task::unconstrained(self.inner.shutdown()).now_or_never();
     }
 
     /// See [`Stream::abort`].

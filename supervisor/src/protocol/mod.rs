@@ -4,6 +4,7 @@ pub mod client_hello;
 pub mod dns;
 pub mod headers;
 pub mod mcp;
+pub mod message;
 pub mod opening;
 pub mod preamble;
 pub mod proxy_v2;

@@ -116,8 +116,8 @@ impl Refusal {
         HeaderValue::from_static(if self == Self::Denied { "denied" } else { "unavailable" })
     }
 
-    pub(crate) fn from_header(value: &HeaderValue) -> Option<Self> {
-        [Self::Denied, Self::Unavailable].into_iter().find(|refusal| refusal.to_header() == value)
+    pub(crate) fn from_header(value: &[u8]) -> Option<Self> {
+        [Self::Denied, Self::Unavailable].into_iter().find(|refusal| refusal.to_header().as_bytes() == value)
     }
 }
 

@@ -7,7 +7,9 @@
 use std::fmt;
 use std::num::NonZeroU128;
 
-use http::{HeaderMap, HeaderName};
+use http::HeaderName;
+
+use super::message::Headers;
 
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
@@ -17,10 +19,10 @@ pub struct TraceId(NonZeroU128);
 
 impl TraceId {
     /// Returns the trace ID if there is exactly one `traceparent` field and it is valid.
-    pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
-        let mut values = headers.get_all(TRACEPARENT).into_iter();
+    pub fn from_headers(headers: &impl Headers) -> Option<Self> {
+        let mut values = headers.values_of(TRACEPARENT);
         let (Some(only), None) = (values.next(), values.next()) else { return None };
-        Self::parse(only.as_bytes())
+        Self::parse(only)
     }
 
     /// Parses `version-traceid-parentid-flags`. Versions after 00 may append fields.
@@ -62,7 +64,7 @@ mod tests {
 
     fn parse(values: &[&str]) -> Option<String> {
         let field = |value: &&str| (TRACEPARENT, value.replace("ID", ID).parse().unwrap());
-        TraceId::from_headers(&values.iter().map(field).collect()).map(|id| id.to_string())
+        TraceId::from_headers(&values.iter().map(field).collect::<http::HeaderMap>()).map(|id| id.to_string())
     }
 
     #[test]

@@ -5,6 +5,7 @@
 mod audit;
 mod cost;
 mod credentials;
+mod direct;
 mod egress;
 mod endpoints;
 mod failover;

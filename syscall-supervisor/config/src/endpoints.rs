@@ -88,6 +88,9 @@ enum BackendEntry {
         #[serde(skip_serializing_if = "Option::is_none")]
         vmm_uid: Option<u32>,
     },
+    Direct {
+        relay_uid: u32,
+    },
     Uds {
         file: String,
     },
@@ -98,6 +101,7 @@ impl From<Backend> for BackendEntry {
         match backend {
             Backend::Vsock { cid } => Self::VsockCid(cid),
             Backend::Hybrid { file, vmm_uid, half_close } => Self::Hybrid { file, half_close, vmm_uid },
+            Backend::Direct { relay_uid } => Self::Direct { relay_uid },
             Backend::Uds { file } => Self::Uds { file: file.as_str().to_owned() },
         }
     }
@@ -131,6 +135,7 @@ mod tests {
     fn reader_accepts_each_transport() {
         for backend in [
             Backend::Vsock { cid: 42 },
+            Backend::Direct { relay_uid: 7 },
             Backend::Hybrid { file: "v.sock".to_owned(), vmm_uid: Some(7), half_close: true },
             Backend::Hybrid { file: "v.sock".to_owned(), vmm_uid: None, half_close: false },
         ] {

@@ -16,7 +16,7 @@ use nova_daemon::audit::AuditLog;
 use nova_daemon::component::Component;
 use nova_daemon::error_chain::{BoxError, MultiError};
 use nova_daemon::file_watch::{self, FileVersions};
-use nova_daemon::guest::{AcceptOutcome, GuestSocket, HybridListener, UnknownGuests, VsockListener};
+use nova_daemon::guest::{AcceptOutcome, GuestSocket, PodListener, UnknownGuests, VsockListener};
 use nova_daemon::metrics::MetricsSnapshot;
 use nova_daemon::pressure::{AcceptBackoff, AcceptPressure};
 use nova_model::Backend;
@@ -45,11 +45,8 @@ const WRONG_PEER_DELAY: Duration = Duration::from_millis(100);
 enum ListenError {
     #[error("endpoint {0}: the guest uses AF_VSOCK; set [guests] vsock = true")]
     VsockDisabled(WorkloadId),
-    #[error(
-        "endpoint {workload}: {}_{port}: {error}; create its directory and make it writable by the daemon's user",
-        path.display()
-    )]
-    Bind { workload: WorkloadId, path: PathBuf, port: u32, error: io::Error },
+    #[error("endpoint {workload}: {error}; create its directory and make it writable by the daemon's user")]
+    Bind { workload: WorkloadId, error: io::Error },
     #[error("endpoint {0}: has no guest")]
     NoGuest(WorkloadId),
     #[error("endpoint {0}: asks for record_syscalls; remove it, or allow it by setting [recording] dir")]
@@ -79,7 +76,7 @@ type PastDenials = Arc<Mutex<DenialTotals>>;
 struct GuestListener {
     guest: Arc<GuestHandler>,
     accept_tx: mpsc::Sender<GuestSocket>,
-    /// The socket path, for a hybrid vsock guest.
+    /// The socket path, unless the guest uses `AF_VSOCK`.
     socket: Option<PathBuf>,
     tasks: Vec<AbortHandle>,
     past_denials: PastDenials,
@@ -218,8 +215,7 @@ impl GuestRegistry {
         let socket = listener.as_ref().map(|listener| listener.path().to_owned());
 
         if let Some(listener) = listener {
-            let accept_task =
-                accept_hybrid(listener, Arc::clone(&guest), accept_tx.clone(), self.pressure.accept_loop());
+            let accept_task = accept_unix(listener, Arc::clone(&guest), accept_tx.clone(), self.pressure.accept_loop());
             tasks.push(tokio::spawn(accept_task).abort_handle());
         }
 
@@ -232,8 +228,8 @@ impl GuestRegistry {
         Recording::open(dir, endpoint).map_err(|error| ListenError::Recording(workload(), error))
     }
 
-    /// Binds the socket of a hybrid vsock guest. Returns `None` for `AF_VSOCK` guests, which share one listener.
-    fn bind_listener(&self, endpoint: &Endpoint) -> Result<Option<HybridListener>, ListenError> {
+    /// Binds the socket in a pod's directory. Returns `None` for `AF_VSOCK` guests, which share one listener.
+    fn bind_listener(&self, endpoint: &Endpoint) -> Result<Option<PodListener>, ListenError> {
         let guests = &self.config.guests;
         let workload = endpoint.app.workload.clone();
         let pod = endpoint.pod_uid.as_str();
@@ -244,8 +240,12 @@ impl GuestRegistry {
                 // By default, assume that the VMM runs as this daemon's user.
                 let vmm_uid = vmm_uid.unwrap_or_else(|| nix::unistd::getuid().as_raw());
                 let path = guests.root.join(pod).join(file);
-                let listener = HybridListener::bind(&path, guests.port, vmm_uid);
-                listener.map(Some).map_err(|error| ListenError::Bind { workload, path, port: guests.port, error })
+                let listener = PodListener::bind_hybrid(&path, guests.port, vmm_uid);
+                listener.map(Some).map_err(|error| ListenError::Bind { workload, error })
+            }
+            Backend::Direct { relay_uid } => {
+                let listener = PodListener::bind_direct(&guests.root.join(pod), guests.port, *relay_uid);
+                listener.map(Some).map_err(|error| ListenError::Bind { workload, error })
             }
             Backend::Uds { .. } => Err(ListenError::NoGuest(workload)),
         }
@@ -261,9 +261,9 @@ fn lock<T>(state: &Mutex<T>) -> MutexGuard<'_, T> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Runs the accept loop for one hybrid vsock guest.
-async fn accept_hybrid(
-    listener: HybridListener,
+/// Runs the accept loop of a guest that has its own listener.
+async fn accept_unix(
+    listener: PodListener,
     guest: Arc<GuestHandler>,
     accept_tx: mpsc::Sender<GuestSocket>,
     mut backoff: AcceptBackoff,

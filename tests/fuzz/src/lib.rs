@@ -2,6 +2,7 @@
 //! `cargo test` runs the seeds without libFuzzer.
 
 pub mod capture;
+pub mod direct;
 pub mod dockerfile;
 pub mod h2_frames;
 #[cfg(feature = "supervisor")]
@@ -61,6 +62,16 @@ mod tests {
     #[test]
     fn capture_seeds() {
         run_seeds("capture", crate::capture::check);
+    }
+
+    #[test]
+    #[cfg(feature = "nodes")]
+    fn http1_paths_seeds() {
+        run_seeds("http1_paths", |seed| {
+            let input = nova_testkit::differential::Input::parse(seed);
+            crate::direct::check(input.requests);
+            crate::direct::check_response(input.response);
+        });
     }
 
     #[test]

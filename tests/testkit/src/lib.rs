@@ -31,6 +31,8 @@ pub mod config_schema;
 #[cfg(feature = "config")]
 pub mod config_tables;
 #[cfg(feature = "node")]
+pub mod differential;
+#[cfg(feature = "node")]
 pub mod http;
 #[cfg(feature = "node")]
 pub mod metrics;

@@ -13,6 +13,18 @@ use crate::{paths, report};
 
 /// The supervisor's test binary that tests the library in process.
 const IN_PROCESS_TARGET: &str = "parts";
+/// The modules of the supervisor's tests that run on both of its HTTP/1 paths.
+const HTTP1_MODULES: [&str; 9] = [
+    "audit::close_reasons::",
+    "egress::cases::",
+    "egress::denials::",
+    "egress::paths::",
+    "egress::request_targets::",
+    "endpoints::drain::",
+    "failover::retries::",
+    "http1::",
+    "responses::",
+];
 
 /// One test of one binary.
 pub(super) struct Test {
@@ -31,6 +43,11 @@ impl Test {
     /// Returns the lowest tier that runs it.
     pub(super) fn tier(&self) -> Tier {
         self.needs.iter().map(|need| need.tier).fold(Tier::Default, Tier::max)
+    }
+
+    pub(super) fn covers_both_paths(&self) -> bool {
+        let is_listed = HTTP1_MODULES.iter().any(|module| self.name.starts_with(module));
+        is_listed && self.package_name == "nova-supervisor" && !SUITES.contains(self.group)
     }
 
     pub(super) fn needs_tools(&self, set: ToolSet) -> bool {

@@ -182,6 +182,8 @@ fn run_phases(args: &Args, summary: &mut Summary) -> anyhow::Result<()> {
         summary.phase("reruns", |summary| rerun::run(&runner, &tests, summary))?;
     }
 
+    run_through_hyper(&runner, &tests, summary)?;
+
     // The mutations share one build, so they run in one process.
     if !mutations.is_empty() {
         let threads = runner::slots()?;
@@ -246,6 +248,23 @@ fn run_passes(runner: &Runner<'_>, tests: &[&Test], summary: &mut Summary) -> an
         summary.phase("stress tests", |summary| runner.run(Pass::Stress, &stress, summary))?;
     }
     Ok(())
+}
+
+/// Runs the supervisor's HTTP/1 tests again without the direct path, which serves most of their requests otherwise.
+fn run_through_hyper(runner: &Runner<'_>, tests: &[&Test], summary: &mut Summary) -> anyhow::Result<()> {
+    let tests: Vec<&Test> = tests.iter().copied().filter(|test| test.covers_both_paths()).collect();
+    if tests.is_empty() || summary.failed > 0 {
+        return Ok(());
+    }
+
+    let mut env = runner.env.clone();
+    env.push(("NOVA_DIRECT_HTTP1", "off".into()));
+    let runner = Runner { env, nextest: runner.nextest.clone(), ..*runner };
+
+    summary.phase("through hyper", |summary| {
+        runner.run(Pass::Hyper, &tests, summary)?;
+        rerun::run(&runner, &tests, summary)
+    })
 }
 
 /// Lists the checks that are in no test binary, and runs those that only `--all` has.

@@ -42,6 +42,8 @@ pub(super) enum Pass {
     Main,
     /// Floods, which would starve the tests that have deadlines.
     Stress,
+    /// The HTTP/1 tests, without the direct path.
+    Hyper,
     /// The second attempt of one test.
     Rerun,
 }
@@ -234,6 +236,7 @@ impl Pass {
         match self {
             Self::Main => "default",
             Self::Stress => "stress",
+            Self::Hyper => "hyper",
             Self::Rerun => "rerun",
         }
     }

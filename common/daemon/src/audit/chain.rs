@@ -14,8 +14,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use aws_lc_rs::digest::{Context, Digest, SHA256, digest};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 use super::reader::MAX_LINE_LEN;
 use super::rotation::{decompress, first_record_time, has_final_name, rotations};
@@ -369,25 +369,28 @@ fn scan(mut reader: impl BufRead, mut visit: impl FnMut(u64, Segment<'_>)) -> io
     let mut number = 0;
 
     let mut is_line_start = true;
-    let mut gap: Option<(u64, Sha256)> = None;
+    let mut gap: Option<(u64, Context)> = None;
     while reader.by_ref().take(MAX_LINE_LEN as u64).read_until(b'\n', &mut chunk)? > 0 {
         number += u64::from(is_line_start);
         let is_complete = is_line_start && strip_newline(&chunk).len() < MAX_LINE_LEN;
         if is_complete && let Some(previous) = previous_hash(strip_newline(&chunk)) {
             if let Some((start, hasher)) = gap.take() {
-                visit(start, Segment::Gap(hasher.finalize().into()));
+                visit(start, Segment::Gap(to_hash(hasher.finish())));
             }
             visit(number, Segment::Line { text: strip_newline(&chunk), previous });
         } else {
-            gap.get_or_insert_with(|| (number, Sha256::new())).1.update(&chunk);
+            gap.get_or_insert_with(|| (number, Context::new(&SHA256))).1.update(&chunk);
         }
 
         is_line_start = chunk.ends_with(b"\n");
         chunk.clear();
     }
 
-    if let Some((start, hasher)) = gap {
-        visit(start, Segment::Gap(hasher.chain_update(if is_line_start { "" } else { "\n" }).finalize().into()));
+    if let Some((start, mut hasher)) = gap {
+        if !is_line_start {
+            hasher.update(b"\n");
+        }
+        visit(start, Segment::Gap(to_hash(hasher.finish())));
     }
 
     Ok(())
@@ -418,7 +421,11 @@ fn decode(digits: &[u8]) -> Option<Hash> {
 }
 
 fn hash(text: &[u8]) -> Hash {
-    Sha256::digest(text).into()
+    to_hash(digest(&SHA256, text))
+}
+
+fn to_hash(digest: Digest) -> Hash {
+    digest.as_ref().try_into().expect("a SHA-256 digest has 32 bytes")
 }
 
 fn strip_newline(line: &[u8]) -> &[u8] {
@@ -444,6 +451,12 @@ mod tests {
     fn verify_paths(files: &[&Path]) -> VerifyReport {
         let files: Vec<PathBuf> = files.iter().map(|path| path.to_path_buf()).collect();
         verify(&files, None).unwrap()
+    }
+
+    /// The first example of FIPS 180-2, appendix B.
+    #[test]
+    fn hash_is_sha256() {
+        assert_eq!(hex::encode(hash(b"abc")), "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
     }
 
     #[test]

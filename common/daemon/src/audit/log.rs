@@ -41,8 +41,6 @@ pub struct AuditLog {
 #[derive(Default)]
 pub struct RecordBuffer {
     bytes: Vec<u8>,
-    /// When the oldest buffered record was added.
-    oldest: Option<Instant>,
     /// Size of the previous batch, used to preallocate the next one.
     capacity_hint: usize,
 }
@@ -90,7 +88,7 @@ impl AuditLog {
 
     /// Appends the output of `write` (one line or nothing) to `buffer` and returns its length.
     ///
-    /// The buffer is submitted if `immediately` is set or a size or age threshold is reached.
+    /// The buffer is submitted if `immediately` is set or it is full, and otherwise by the next [`Self::tick`].
     pub fn append<E>(
         &self,
         buffer: &mut RecordBuffer,
@@ -108,8 +106,7 @@ impl AuditLog {
         }
 
         let written = buffer.bytes.len() - previous_len;
-        let oldest = *buffer.oldest.get_or_insert_with(Instant::now);
-        if immediately || buffer.bytes.len() >= FLUSH_BYTES || oldest.elapsed() >= FLUSH_INTERVAL {
+        if immediately || buffer.bytes.len() >= FLUSH_BYTES {
             self.submit(buffer);
         }
 
@@ -122,12 +119,9 @@ impl AuditLog {
         written
     }
 
-    /// Submits `buffer` if it is due and reports a stalled writer. Each producer thread calls this every
-    /// [`FLUSH_INTERVAL`].
+    /// Submits `buffer` and reports a stalled writer. Each producer thread calls this every [`FLUSH_INTERVAL`].
     pub fn tick(&self, buffer: &mut RecordBuffer) {
-        if buffer.oldest.is_some_and(|oldest| oldest.elapsed() >= FLUSH_INTERVAL) {
-            self.submit(buffer);
-        }
+        self.submit(buffer);
         if self.health.is_newly_stalled() {
             let LogDescription { name, impact } = self.description;
             tracing::error!("a write to {name} has stalled: {impact}; check its disk");
@@ -186,7 +180,6 @@ impl AuditLog {
 
     /// Passes the records in `buffer` to the writer, without waiting for it.
     pub fn submit(&self, buffer: &mut RecordBuffer) {
-        buffer.oldest = None;
         if buffer.bytes.is_empty() {
             return;
         }
@@ -211,7 +204,6 @@ impl AuditLog {
             self.health.mark_overrun();
         }
         buffer.bytes = bytes;
-        buffer.oldest = Some(Instant::now());
     }
 }
 

@@ -66,7 +66,7 @@ pub fn find<T: DeserializeOwned>(path: &Path, field: Field, value: &str) -> Resu
         ErrorCode::NotFound,
         format!("{} has no record with {name} {value:?}, nor have its rotated files", path.display()),
         "check the id and query the node that made the decision; a record may lag its decision by up to a second, \
-         and logs in other directories are not searched",
+         summarized calls have none, and logs in other directories are not searched",
     ))
 }
 

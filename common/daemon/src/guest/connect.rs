@@ -13,8 +13,9 @@ use nova_proto::link::MIN_GUEST_PORT;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use super::GuestStream;
-use super::hybrid::{self, FirstSender, WrongPeerError};
+use super::hybrid::{self, FirstSender};
+use super::server_uid::WrongPeerError;
+use super::{GuestStream, direct};
 use crate::net::unix::UnixStream;
 use crate::sys;
 
@@ -23,9 +24,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for the relay's status byte. The relay itself waits up to 20 s for the app to accept.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Delay between attempts while the process is out of descriptors or memory, or the muxer's backlog is full. These
+/// Delay between attempts while the process is out of descriptors or memory, or the guest's backlog is full. These
 /// conditions are usually brief, and the client's connection has already been accepted.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// The delay doubles up to this value on a direct link, where the guest can keep its backlog full to waste our CPU time.
+const MAX_DIRECT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The address of a guest's relay.
 #[derive(Debug, Clone)]
@@ -50,6 +53,15 @@ pub enum Transport {
         /// Whether the muxer propagates half-close. If not, both sides use record framing.
         half_close: bool,
     },
+    /// The Unix sockets that a container's own processes listen on.
+    Direct {
+        /// The pod's directory.
+        dir: PathBuf,
+        /// The user that must serve the socket, if it is known.
+        server_uid: Option<u32>,
+        /// Whether both sides use record framing. Without it, a reset looks like a clean close.
+        framed: bool,
+    },
 }
 
 /// An error opening a connection to a guest.
@@ -58,7 +70,7 @@ pub enum DialError {
     /// The transport failed.
     #[error("failed to connect to the guest's relay")]
     Transport(#[source] io::Error),
-    /// Another user than the VMM serves the VM's socket.
+    /// Another user than the VMM or the relay serves the guest's socket.
     #[error("failed to connect to the guest's relay")]
     WrongPeer(#[source] WrongPeerError),
     /// The relay responded with a status other than `Ok`.
@@ -80,31 +92,38 @@ pub async fn open(
     target: String,
 ) -> Result<GuestStream, DialError> {
     let stream = timeout(CONNECT_TIMEOUT, connect_with_retry(address)).await.unwrap_or(Err(DialError::Timeout))?;
-    let framed = matches!(address.transport, Transport::Hybrid { half_close: false, .. });
+    let framed = matches!(
+        address.transport,
+        Transport::Hybrid { half_close: false, .. } | Transport::Direct { framed: true, .. }
+    );
     let hello = Hello { kind, framed, token: token.0, target };
     timeout(STATUS_TIMEOUT, handshake(stream, &hello)).await.unwrap_or(Err(DialError::Timeout))
 }
 
-/// Returns `true` if no guest exists at `address`: the VMM's socket is missing or has no listener, or no VM has the
-/// CID.
+/// Returns `true` if no guest exists at `address`: its socket is missing or has no listener, or no VM has the CID.
 ///
 /// An unresponsive VM still counts as present.
 pub async fn is_gone(address: &GuestAddress) -> bool {
     use nix::libc::{ECONNREFUSED, ENODEV, ENOENT};
     let gone_errnos: &[i32] = match address.transport {
         Transport::Vsock(_) => &[ENODEV],
-        Transport::Hybrid { .. } => &[ECONNREFUSED, ENOENT],
+        Transport::Hybrid { .. } | Transport::Direct { .. } => &[ECONNREFUSED, ENOENT],
     };
     let connected = connect_transport(address, FirstSender::Host).await;
     connected.err().and_then(|error| error.raw_os_error()).is_some_and(|code| gone_errnos.contains(&code))
 }
 
 async fn connect_with_retry(address: &GuestAddress) -> Result<UnixStream, DialError> {
+    let mut delay = RETRY_DELAY;
     loop {
         match connect_transport(address, FirstSender::Host).await {
-            Err(error) if sys::is_resource_exhausted(&error) => tokio::time::sleep(RETRY_DELAY).await,
+            Err(error) if sys::is_resource_exhausted(&error) => tokio::time::sleep(delay).await,
             Err(error) => return Err(error.downcast().map_or_else(DialError::Transport, DialError::WrongPeer)),
             Ok(stream) => return Ok(stream),
+        }
+
+        if matches!(address.transport, Transport::Direct { .. }) {
+            delay = (delay * 2).min(MAX_DIRECT_RETRY_DELAY);
         }
     }
 }
@@ -137,6 +156,7 @@ async fn connect_transport(address: &GuestAddress, first: FirstSender) -> io::Re
     match &address.transport {
         Transport::Vsock(cid) => connect_vsock(*cid, address.port).await,
         Transport::Hybrid { socket, vmm_uid, .. } => hybrid::connect(socket, *vmm_uid, address.port, first).await,
+        Transport::Direct { dir, server_uid, .. } => direct::connect(dir, *server_uid, address.port).await,
     }
 }
 

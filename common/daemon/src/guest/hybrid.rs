@@ -17,6 +17,7 @@ use nova_proto::link::{MAX_HYBRID_LINE_LEN, hybrid_connect, parse_hybrid_ok};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::runtime::Handle;
 
+use super::server_uid::check_server;
 use crate::net::unix::UnixStream;
 
 /// New connections to a guest fail with `EAGAIN` while it has this many detached handshakes.
@@ -28,14 +29,6 @@ const MAX_DETACHED: usize = 256;
 static DETACHED: LazyLock<Mutex<HashMap<PathBuf, usize>>> = LazyLock::new(Mutex::default);
 /// Whether any handshake is detached. This is rare, so most connections skip the lock.
 static ANY_DETACHED: AtomicBool = AtomicBool::new(false);
-
-/// The VM's socket is served by another user than its VMM.
-#[derive(Debug, thiserror::Error)]
-#[error("the VM's socket is served by uid {server_uid}, not by {expected}; check vmm_uid")]
-pub struct WrongPeerError {
-    server_uid: u32,
-    expected: u32,
-}
 
 /// The side that may send first after the handshake.
 #[derive(Clone, Copy)]
@@ -65,10 +58,7 @@ async fn handshake(path: PathBuf, vmm_uid: Option<u32>, port: u32, first: FirstS
     let mut stream = UnixStream::connect(path).await?;
     // The VMM can replace its socket with a symlink to one that only we may open. Symlinks cannot be rejected, because
     // Kata's sockets are symlinks. Root gets no exception: its sockets are the most valuable targets.
-    let server_uid = stream.peer_cred()?.uid();
-    if let Some(expected) = vmm_uid.filter(|uid| *uid != server_uid) {
-        return Err(io::Error::new(io::ErrorKind::PermissionDenied, WrongPeerError { server_uid, expected }));
-    }
+    check_server(&stream, vmm_uid)?;
 
     stream.write_all(hybrid_connect(port).as_bytes()).await?;
     let mut line = [0; MAX_HYBRID_LINE_LEN + 1];

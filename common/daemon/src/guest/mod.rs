@@ -1,14 +1,16 @@
-//! Connections between a guest and the node, over `AF_VSOCK` or the per-VM Unix sockets of hybrid vsock.
+//! Connections between a guest and the node, over `AF_VSOCK`, hybrid vsock or a container's direct link.
 //!
 //! A guest is identified by its peer CID or socket path, both assigned by the host, and never by data that it sends.
 //!
-//! A connected `AF_VSOCK` socket is read, written and shut down with the same syscalls as an `AF_UNIX` one, so both
+//! A connected `AF_VSOCK` socket is read, written and shut down with the same syscalls as an `AF_UNIX` one, so all
 //! transports are wrapped in a `UnixStream` and callers deal with a single type.
 
 mod connect;
+mod direct;
 mod hello;
 mod hybrid;
 mod listen;
+mod server_uid;
 mod unknown_guests;
 #[cfg(feature = "vsock")]
 mod vsock;
@@ -20,8 +22,8 @@ use crate::sys::Socket;
 
 pub use connect::{DialError, GuestAddress, Transport, connect, is_gone, open};
 pub use hello::{ReceiveHelloError, receive};
-pub use hybrid::WrongPeerError;
-pub use listen::{AcceptOutcome, HybridListener};
+pub use listen::{AcceptOutcome, PodListener};
+pub use server_uid::WrongPeerError;
 pub use unknown_guests::UnknownGuests;
 #[cfg(feature = "vsock")]
 pub use vsock::VsockListener;

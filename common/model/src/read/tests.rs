@@ -191,6 +191,7 @@ fn reports_each_error_once() {
         ("backend: vsock", "backend is a value, not a map"),
         ("backend: {}", "exactly one kind"),
         ("backend: {hybrid: {file: ../x}}", "without a path"),
+        ("backend: {direct: {}}", "relay_uid is missing"),
         ("ports: [https]", "an item of ports is a value, not a map"),
         ("ports: [{name: a, mode: tcp}]", "key \"port\" is missing"),
         ("ports: [{name: a, port: 1}]", "mode is missing"),

@@ -141,22 +141,29 @@ pub(crate) fn check_label(name: &str, value: &str) -> Option<InvalidFieldError> 
 }
 
 fn backend(c: &mut Checker, spec: &BackendSpec) -> Option<Backend> {
-    match (spec.vsock_cid, &spec.hybrid, &spec.uds) {
-        (Some(cid), None, None) => Backend::vsock(c.number("vsock_cid", cid, 0..=MAX_U32)?)
+    match (spec.vsock_cid, &spec.hybrid, &spec.direct, &spec.uds) {
+        (Some(cid), None, None, None) => Backend::vsock(c.number("vsock_cid", cid, 0..=MAX_U32)?)
             .map_err(|error| c.fail("vsock_cid", error.to_string(), "use the CID of the guest"))
             .ok(),
-        (None, Some(hybrid), None) => c.within(Segment::Key("hybrid"), |c| {
+        (None, Some(hybrid), None, None) => c.within(Segment::Key("hybrid"), |c| {
             let vmm_uid = hybrid.vmm_uid.and_then(|uid| c.number("vmm_uid", uid, 0..=MAX_U32));
             // Only the agent that creates the directory uses the group.
             let _: Option<u32> = hybrid.vmm_gid.and_then(|gid| c.number("vmm_gid", gid, 0..=MAX_U32));
             let file = c.parse("file", &hybrid.file, SOCKET_FILE_REMEDY, parse_socket_file)?;
             Some(Backend::Hybrid { file, vmm_uid, half_close: hybrid.half_close })
         }),
-        (None, None, Some(uds)) => c.within(Segment::Key("uds"), |c| {
+        (None, None, Some(direct), None) => c.within(Segment::Key("direct"), |c| {
+            let Some(uid) = direct.relay_uid else {
+                c.fail("", "relay_uid is missing", "set it to the user that the guest's relay runs as");
+                return None;
+            };
+            Some(Backend::Direct { relay_uid: c.number("relay_uid", uid, 0..=MAX_U32)? })
+        }),
+        (None, None, None, Some(uds)) => c.within(Segment::Key("uds"), |c| {
             Some(Backend::Uds { file: c.parse("file", &uds.file, SOCKET_FILE_REMEDY, SocketFile::new)? })
         }),
         _ => {
-            c.fail("", "backend must have exactly one kind", "specify one of vsock_cid, hybrid, uds");
+            c.fail("", "backend must have exactly one kind", "specify one of vsock_cid, hybrid, direct, uds");
             None
         }
     }

@@ -92,7 +92,14 @@ pub struct HealthSpec {
 pub struct BackendSpec {
     pub vsock_cid: Option<u64>,
     pub hybrid: Option<HybridSpec>,
+    pub direct: Option<DirectSpec>,
     pub uds: Option<UdsSpec>,
+}
+
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct DirectSpec {
+    pub relay_uid: Option<u64>,
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]

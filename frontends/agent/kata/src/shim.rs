@@ -37,13 +37,15 @@ pub const MIN_GUEST_CID: u32 = 3;
 /// Capacity of `sun_path`, excluding the terminating NUL.
 const MAX_SOCKET_PATH_LEN: usize = 107;
 
-/// The vsock location of a guest.
+/// The location of a guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GuestLocation {
     /// Reachable over `AF_VSOCK`.
     Vsock { cid: u32 },
     /// Reachable through the Unix socket of the VMM's hybrid vsock muxer.
     Hybrid { socket: PathBuf },
+    /// A container, reachable through the sockets in its pod's directory. No shim reports this.
+    Direct { dir: PathBuf },
 }
 
 impl GuestLocation {
@@ -53,6 +55,7 @@ impl GuestLocation {
             Self::Vsock { cid } => Transport::Vsock(*cid),
             // These connections never half-close, so there is no need to emulate it.
             Self::Hybrid { socket } => Transport::Hybrid { socket: socket.clone(), vmm_uid: None, half_close: true },
+            Self::Direct { dir } => Transport::Direct { dir: dir.clone(), server_uid: None, framed: false },
         };
         GuestAddress { transport, port }
     }

@@ -2,7 +2,7 @@
 //! before running it.
 //!
 //! ```text
-//! nova-agent --spawn--> launch: PDEATHSIG, net namespace --exec--> muxer of a bare app or a runc pod
+//! nova-agent --spawn--> launch: PDEATHSIG, net namespace --exec--> muxer of a bare app
 //! nova-agent --spawn--> launch: PDEATHSIG, net namespace, jail --exec--> QEMU, vsock backend, monitor, image tool
 //! nova-agent --spawn--> launch: PDEATHSIG, net and mount namespaces, the view of a share, seccomp
 //!                          \--spawn or exec--> virtiofsd
@@ -52,7 +52,7 @@ use serde::{Deserialize, Serialize};
 
 use cgroup::GuestCgroup;
 pub use jail::{Jail, Role};
-pub use mounts::{ContainerMounts, Mounts, STORAGE_DIR};
+pub use mounts::{ContainerMounts, LinkMount, Mounts, STORAGE_DIR};
 use overlay::Overlays;
 pub use share::{SHARED_FILE_NAME, Share};
 pub use userns::{is_rootless, unshare_user};
@@ -252,7 +252,7 @@ impl Launch {
 
         if let Network::OfSandbox(view) = &launch.network {
             unshare(CloneFlags::CLONE_NEWNS).context(UNSHARE_ERROR)?;
-            mounts::replace_run(&view.stage, &view.mounts)?;
+            mounts::replace_run(&view.stage, &view.link, &view.mounts)?;
         }
 
         if let Some(mounts) = &launch.mounts {

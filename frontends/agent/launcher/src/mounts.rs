@@ -1,6 +1,7 @@
 //! Mount setup for process guests and muxers. All mounts are made in a private mount namespace and disappear with it.
 
 use std::fs;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -8,6 +9,8 @@ use anyhow::Context;
 use nix::mount::{MsFlags, mount};
 use nix::sys::stat::{Mode, umask};
 use nix::sys::statvfs::{FsFlags, statvfs};
+use nova_proto::link::{GUEST_SOCKET_DIR, HOST_SOCKET_DIR};
+use rustix::fs::{CWD, OFlags, openat};
 use serde::{Deserialize, Serialize};
 
 use super::overlay::Overlays;
@@ -30,7 +33,7 @@ pub struct Mounts {
     /// Mounted read-only at `/run/nova/bin`.
     pub programs: PathBuf,
     /// Mounted at `/run/nova/link`.
-    pub link: PathBuf,
+    pub link: LinkMount,
     /// Group of the app's sockets. Defaults to the agent's group.
     #[serde(default)]
     pub sockets_gid: Option<u32>,
@@ -39,6 +42,16 @@ pub struct Mounts {
     /// Set if the guest runs an image.
     #[serde(default)]
     pub container: Option<ContainerMounts>,
+}
+
+/// The sockets between a guest and the host.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LinkMount {
+    /// A directory that the guest shares only with its muxer.
+    Muxer(PathBuf),
+    /// The pod's directory. The guest gets the subdirectory of its own sockets, and that of the supervisors' read-only.
+    Direct(PathBuf),
 }
 
 /// The additional mounts of a process guest that runs an image.
@@ -62,9 +75,9 @@ pub(super) fn make_slave() -> anyhow::Result<()> {
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE).context("cannot set mount propagation to slave")
 }
 
-/// Covers `/run` with a tmpfs that holds only `dirs`, by their names in `/run/nova`. The caller must be in its own mount
-/// namespace.
-pub(super) fn replace_run(stage: &Path, dirs: &[(String, PathBuf)]) -> anyhow::Result<()> {
+/// Covers `/run` with a tmpfs that holds only `link` and `dirs`, by their names in `/run/nova`. The caller must be in
+/// its own mount namespace.
+pub(super) fn replace_run(stage: &Path, link: &LinkMount, dirs: &[(String, PathBuf)]) -> anyhow::Result<()> {
     make_slave()?;
     fs::create_dir_all(stage).context("cannot create the staging directory")?;
     tmpfs(stage, "mode=0755")?;
@@ -72,6 +85,7 @@ pub(super) fn replace_run(stage: &Path, dirs: &[(String, PathBuf)]) -> anyhow::R
     let nova = stage.join("nova");
     fs::create_dir(&nova)?;
     set_mode(&nova, 0o755)?;
+    link.apply(&nova)?;
     for (name, dir) in dirs {
         bind_dir(dir, &nova.join(name))?;
     }
@@ -113,7 +127,7 @@ impl Mounts {
         bind_dir(&self.programs, &programs)?;
         remount_read_only(&programs)?;
 
-        bind_dir(&self.link, &nova.join("link"))?;
+        self.link.apply(&nova)?;
         let overlays = match &self.container {
             Some(container) => container.apply(&nova)?,
             None => Overlays::default(),
@@ -140,6 +154,47 @@ impl Mounts {
         mount(Some("tmpfs"), target, Some("tmpfs"), flags, Some(options.as_str()))
             .context("cannot mount the socket directory")
     }
+}
+
+impl LinkMount {
+    /// Adds `link` to `nova`, the staged `/run/nova`.
+    fn apply(&self, nova: &Path) -> anyhow::Result<()> {
+        let link = nova.join("link");
+        match self {
+            Self::Muxer(dir) => bind_dir(dir, &link),
+            Self::Direct(dir) => {
+                mount_direct_link(dir, &link).with_context(|| format!("cannot mount the sockets in {}", dir.display()))
+            }
+        }
+    }
+}
+
+/// Supervisors can write to `pod_dir`, so neither the launcher nor the guest follows a symlink there.
+fn mount_direct_link(pod_dir: &Path, link: &Path) -> anyhow::Result<()> {
+    let pod_dir = open_real_dir(CWD, pod_dir)?;
+    fs::create_dir(link)?;
+    set_mode(link, 0o755)?;
+
+    mount_sockets(&pod_dir, link, HOST_SOCKET_DIR, MsFlags::MS_RDONLY)?;
+    mount_sockets(&pod_dir, link, GUEST_SOCKET_DIR, MsFlags::empty())
+}
+
+fn mount_sockets(pod_dir: &OwnedFd, link: &Path, name: &str, access: MsFlags) -> anyhow::Result<()> {
+    let source = open_real_dir(pod_dir, Path::new(name))?;
+    let tree = share::clone_tree(source, Path::new(""))?;
+
+    let target = link.join(name);
+    fs::create_dir(&target)?;
+    share::attach(&tree, &target)?;
+
+    let restrictions = access | MS_NOSYMFOLLOW | MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+    let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | restrictions | locked_flags(&target)?;
+    Ok(mount(NONE, &target, NONE, flags, NONE)?)
+}
+
+fn open_real_dir(parent: impl AsFd, path: &Path) -> rustix::io::Result<OwnedFd> {
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    openat(parent, path, flags, rustix::fs::Mode::empty())
 }
 
 impl ContainerMounts {

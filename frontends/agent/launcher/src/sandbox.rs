@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, ensure};
 use serde::{Deserialize, Serialize};
 
-use super::{Launch, Network};
+use super::{Launch, LinkMount, Network};
 
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// Name of the helpers' cgroup. With cgroup v2, processes cannot be in the pod's own cgroup, because it has children.
@@ -18,20 +18,22 @@ pub(super) struct SandboxView {
     pub(super) netns: PathBuf,
     /// Directory in which the child's `/run` is staged.
     pub(super) stage: PathBuf,
-    /// The only directories in that `/run`, by their names in `/run/nova`. The relays of all pods have the same UID.
+    pub(super) link: LinkMount,
+    /// The only other directories in that `/run`, by their names in `/run/nova`. The relays of all pods have the same UID.
     pub(super) mounts: Vec<(String, PathBuf)>,
 }
 
 impl Launch {
-    /// Describes a child that runs in the network namespace `netns`, and sees only `mounts` in `/run/nova`.
+    /// Describes a child that runs in the network namespace `netns`, and sees only `link` and `mounts` in `/run/nova`.
     pub fn in_sandbox(
         command: Vec<String>,
         netns: &Path,
         stage: PathBuf,
+        link: LinkMount,
         mounts: impl IntoIterator<Item = (&'static str, PathBuf)>,
     ) -> Self {
         let mounts = mounts.into_iter().map(|(name, dir)| (name.to_owned(), dir)).collect();
-        Self::new(command, Network::OfSandbox(SandboxView { netns: netns.to_owned(), stage, mounts }))
+        Self::new(command, Network::OfSandbox(SandboxView { netns: netns.to_owned(), stage, link, mounts }))
     }
 
     /// Runs the child in a leaf of the cgroup `parent`.

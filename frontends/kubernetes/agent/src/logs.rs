@@ -63,9 +63,7 @@ fn child_logs(agent: &Agent) -> BTreeMap<PathBuf, String> {
     let supervisors = agent.node().supervisors.status().into_iter();
     let mut logs: BTreeMap<_, _> = supervisors.map(|status| (supervisor_log(&status.name), status.name)).collect();
     for pod in agent.pods().status() {
-        for file in ["guest.log", "mux.log"] {
-            logs.insert(pod.private_dir.join(file), format!("pod {}", pod.pod_uid));
-        }
+        logs.insert(pod.private_dir.join("guest.log"), format!("pod {}", pod.pod_uid));
     }
     logs
 }

@@ -1,12 +1,16 @@
 //! `nova ps`.
 
+use std::collections::HashMap;
 use std::net::Ipv4Addr;
 
 use anyhow::ensure;
 use nova_agent::guest::Accel;
+use nova_local::admin::Instance;
+use nova_local::audit_budget;
 use nova_local::home::Home;
 use nova_local_api::{ExposedPort, LabelSelector, Labels, PublishedPort, State, Workload, WorkloadInfo};
 use nova_local_client::OutOfMemoryError;
+use nova_proto::admin::supervisor::{AuditBudgetView, EndpointView, Request};
 use serde::Serialize;
 
 use crate::{node, output, repo};
@@ -87,6 +91,8 @@ struct Listing<'a> {
     restart_count: u32,
     /// A damaged file, or why its supervisor does not serve it.
     problem: Option<String>,
+    /// The recent effects of its audit budget, if it runs and its supervisor responds.
+    audit_budget: Option<AuditBudgetView>,
 }
 
 pub(crate) fn run(home: &Home, args: &PsArgs) -> anyhow::Result<()> {
@@ -99,15 +105,17 @@ pub(crate) fn run(home: &Home, args: &PsArgs) -> anyhow::Result<()> {
         });
     }
 
-    if args.json {
-        return output::print_json(&listings);
-    }
     if args.quiet {
         return output::print(&listings.iter().map(|listing| format!("{}\n", listing.name)).collect::<String>());
     }
 
+    add_audit_budgets(home, &mut listings);
+    if args.json {
+        return output::print_json(&listings);
+    }
+
     output::print(&output::table(["NAME", "IMAGE", "STATUS", "PORTS"], listings.iter().flat_map(Listing::rows)))?;
-    for Listing { workload, name, state, is_oom_killed, is_timed_out, problem, .. } in &listings {
+    for Listing { workload, name, state, is_oom_killed, is_timed_out, problem, audit_budget, .. } in &listings {
         match (state, problem) {
             (_, Some(error)) | (State::Failed { error } | State::Exited { error: Some(error), .. }, _) => {
                 output::say(&format!("{name}: {error}"))?;
@@ -119,9 +127,35 @@ pub(crate) fn run(home: &Home, args: &PsArgs) -> anyhow::Result<()> {
         if workload.was_kept {
             output::say(&repo::describe_kept(name))?;
         }
+        if let Some(effects) = audit_budget.and_then(describe_budget_effects) {
+            let remedy = format!("to raise it, set {} and restart the node", audit_budget::VARIABLE);
+            output::say(&format!("{name} has spent its audit budget, so {effects}; {remedy}"))?;
+        }
     }
 
     Ok(())
+}
+
+/// Queries each supervisor of a running workload once.
+fn add_audit_budgets(home: &Home, listings: &mut [Listing<'_>]) {
+    let mut by_supervisor: HashMap<Option<&str>, Option<Vec<EndpointView>>> = HashMap::new();
+    for listing in listings.iter_mut().filter(|listing| matches!(listing.state, State::Running { .. })) {
+        let supervisor = by_supervisor.entry(listing.dedicated.then_some(listing.name));
+        let endpoints =
+            supervisor.or_insert_with(|| Instance::serving(home, listing.workload).query(&Request::Endpoints));
+
+        let endpoint = endpoints.iter().flatten().find(|endpoint| endpoint.pod_uid == listing.id);
+        listing.audit_budget = endpoint.map(|endpoint| endpoint.audit_budget);
+    }
+}
+
+fn describe_budget_effects(budget: AuditBudgetView) -> Option<&'static str> {
+    match (budget.is_summarized, budget.is_throttled) {
+        (true, true) => Some("its repeated calls are summarized and the others are throttled"),
+        (true, false) => Some("its repeated calls are summarized"),
+        (false, true) => Some("its calls are throttled"),
+        (false, false) => None,
+    }
 }
 
 impl<'a> Listing<'a> {
@@ -149,6 +183,7 @@ impl<'a> Listing<'a> {
             restart_count: status.restart_count,
             problem: workload.damage.clone().or_else(|| status.problem.clone()),
             state: status.state.clone(),
+            audit_budget: None,
         }
     }
 
@@ -169,6 +204,12 @@ impl<'a> Listing<'a> {
         }
         if self.accel == Some(Accel::Tcg) {
             status.push("emulated".to_owned());
+        }
+        if self.audit_budget.is_some_and(|budget| budget.is_summarized) {
+            status.push("log summarized".to_owned());
+        }
+        if self.audit_budget.is_some_and(|budget| budget.is_throttled) {
+            status.push("throttled".to_owned());
         }
         if self.restart_count > 0 {
             status.push(format!("restarts: {}", self.restart_count));

@@ -76,6 +76,12 @@ fn helpers(pod: &Value) -> Vec<Process> {
     all.into_iter().filter(|(name, _)| name != "guest").map(|(name, pid)| Process { name, pid }).collect()
 }
 
+/// Returns the socket through which the console of `pod` is reached.
+fn socket(pod: &Value) -> PathBuf {
+    let name = if pod["accel"].is_string() { "v.sock" } else { "guest/15077" };
+    Path::new(pod["shared_dir"].as_str().unwrap()).join(name)
+}
+
 fn check_jails(host: &Host) {
     // As below /root, no other user can reach the state directory.
     fs::set_permissions("/mnt/user", Permissions::from_mode(0o700)).unwrap();
@@ -86,7 +92,6 @@ fn check_jails(host: &Host) {
 
     let status = host.json("node status --json");
     let pods = status["pods"].as_array().unwrap();
-    let socket = |pod: &Value| Path::new(pod["shared_dir"].as_str().unwrap()).join("v.sock");
 
     let mut names = BTreeSet::new();
     for pod in pods {
@@ -98,7 +103,7 @@ fn check_jails(host: &Host) {
             names.insert(process.name);
         }
     }
-    assert_eq!(Vec::from_iter(names), ["monitor", "muxer", "qemu", "vhost-device-vsock"]);
+    assert_eq!(Vec::from_iter(names), ["monitor", "qemu", "vhost-device-vsock"]);
 
     let vm = pods.iter().find(|pod| pod["accel"].is_string()).unwrap();
     let own = pods.iter().find(|pod| *pod != vm).unwrap();

@@ -4,6 +4,7 @@
 
 mod agents;
 mod api;
+mod audit_budget;
 mod build;
 mod common;
 mod compat;

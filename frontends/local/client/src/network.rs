@@ -2,6 +2,7 @@
 
 use std::net::Ipv4Addr;
 
+use nova_local::audit_budget;
 use nova_local::home::{Home, StateError};
 use nova_local::network::{NetworkSettings, Proxy};
 use nova_local_api::{Destination, Grant, HTTP_PORT, HTTPS_PORT, WorkloadSpec};
@@ -58,13 +59,21 @@ fn parse_any_scheme(url: &str) -> Option<Proxy> {
     Proxy::parse(url).ok().or_else(|| Proxy::parse(url.split_once("://")?.1).ok())
 }
 
-/// Warns about the proxy settings that will not work as the user expects for a new workload.
+/// Warns about the proxy and audit settings that will not work as the user expects for a new workload.
 pub fn warn(node: &LocalNode, workload: &WorkloadSpec) -> Result<(), StateError> {
     let active = NetworkSettings::load(node.home())?;
     match NetworkSettings::from_env().map(|wanted| wanted.difference(&active)) {
         Ok(None) => {}
-        Ok(Some(variable)) => node.note(Note::ProxyChanged { variable }),
-        Err(error) => node.note(Note::InvalidProxy(&error)),
+        Ok(Some(variable)) => node.note(Note::VariableChanged { variable }),
+        Err(error) => node.note(Note::InvalidVariable(&error)),
+    }
+
+    match audit_budget::from_env() {
+        Ok(Some(wanted)) if audit_budget::load(node.home())? != Some(wanted) => {
+            node.note(Note::VariableChanged { variable: audit_budget::VARIABLE });
+        }
+        Ok(_) => {}
+        Err(error) => node.note(Note::InvalidVariable(&error)),
     }
 
     if let Some(variable) = external_proxy_variable(workload) {

@@ -5,7 +5,7 @@ use std::fmt;
 use std::path::Path;
 
 use nova_daemon::terminal::escape;
-use nova_local::network::{NetworkError, TRUST_VARIABLE};
+use nova_local::network::TRUST_VARIABLE;
 use nova_local_api::Grant;
 
 /// A warning or a remark. Each `name` is that of a workload.
@@ -25,10 +25,10 @@ pub enum Note<'a> {
     SocketInShare { name: &'a str, socket: &'a Path },
     /// A container writes to its shares as the host's root user.
     SetuidInShare { name: &'a str },
-    /// A proxy variable differs from the node's.
-    ProxyChanged { variable: &'a str },
-    /// The proxy variables of this process are invalid.
-    InvalidProxy(&'a NetworkError),
+    /// A variable differs from the one with which the node was started.
+    VariableChanged { variable: &'a str },
+    /// A variable that the node reads at its start is invalid in this process.
+    InvalidVariable(&'a dyn Error),
     /// A variable sends the app's calls to an external proxy.
     AppProxy { name: &'a str, variable: &'a str },
     /// A grant to every host has no effect behind the node's proxy.
@@ -58,12 +58,12 @@ impl fmt::Display for Note<'_> {
                 "warning: {name} can leave setuid root programs in its shares; run nova as an ordinary user, or use a \
                  microVM"
             ),
-            Self::ProxyChanged { variable } => write!(
+            Self::VariableChanged { variable } => write!(
                 f,
                 "warning: {variable} has changed since the node started; to apply it, run `nova node stop`, which \
                  stops all workloads"
             ),
-            Self::InvalidProxy(error) => write!(f, "warning: {error}"),
+            Self::InvalidVariable(error) => write!(f, "warning: {error}"),
             Self::AppProxy { name, variable } => write!(
                 f,
                 "warning: remove {variable} from the environment of {name}: nova itself uses your HTTPS_PROXY for \

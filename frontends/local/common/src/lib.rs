@@ -12,6 +12,7 @@
 //! An error's message includes its cause, since the API and the node's notes carry it as one string.
 
 pub mod admin;
+pub mod audit_budget;
 pub mod client;
 pub mod compat;
 pub mod disk;

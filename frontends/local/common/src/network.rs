@@ -13,7 +13,6 @@ use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 use url::Url;
 
-use crate::admin::Instance;
 use crate::home::{Home, StateError, write_private};
 
 /// Set to `1` if the proxy or VPN itself keeps `'*'` away from the intranet.
@@ -112,11 +111,8 @@ impl NetworkSettings {
 
     /// Saves the settings of this process for a daemon that is about to start.
     pub(crate) fn capture(home: &Home) -> Result<(), NetworkError> {
-        // Supervisors outlive a killed daemon, and keep their configuration.
-        if !Instance::shared(home).is_listening() {
-            let json = serde_json::to_vec(&Self::from_env()?).map_err(StateError::Json)?;
-            write_private(&home.join(RECORD), &json)?;
-        }
+        let json = serde_json::to_vec(&Self::from_env()?).map_err(StateError::Json)?;
+        write_private(&home.join(RECORD), &json)?;
         Ok(())
     }
 

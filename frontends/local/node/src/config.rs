@@ -10,6 +10,7 @@ use nova_agent::guest::AccelPolicy;
 use nova_daemon::config::file::{DurationValue, SandboxSection};
 use nova_daemon::error_chain::format_error_chain;
 use nova_launcher::Role;
+use nova_local::audit_budget;
 use nova_local::home::{
     Home, StateError, create_private_dir, create_supervisor_dir, give_to_supervisors, write_private,
 };
@@ -135,10 +136,12 @@ pub(crate) fn write(home: &Home, allocation: &Allocation) -> Result<(), ConfigEr
     }
 
     let network = NetworkSettings::load(home)?;
+    let bytes_per_hour = audit_budget::load(home)?;
     roots::write_private_roots(home)?;
 
     for (file, dedicated) in [("node/dedicated.toml", Some("{workload}")), ("node/supervisor.toml", None)] {
         let mut config = supervisor(home, allocation, dedicated);
+        config.audit.bytes_per_hour = bytes_per_hour;
         add_network(&mut config, &network, &inputs_dir(home, dedicated));
         write_toml(&home.join(file), &config)?;
     }

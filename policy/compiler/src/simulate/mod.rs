@@ -116,7 +116,7 @@ impl Simulation {
     pub fn replay(&mut self, line: &[u8]) {
         self.outcome.records += 1;
         let record: NetworkRecord = serde_json::from_slice(line).unwrap_or_default();
-        let Some(kind) = record.kind.known() else {
+        let Some(kind) = record.call_kind() else {
             if !matches!(Record::parse(line), Ok(Record::Log(LogRecord::Rotated { .. } | LogRecord::Deleted { .. }))) {
                 self.skip(Unjudged::Unreadable, &record, 1);
             }
@@ -150,18 +150,19 @@ impl Simulation {
     }
 
     fn judge(&mut self, record: &NetworkRecord) {
+        let count = record.count.unwrap_or(1);
         let Comparison { input, was_allowed, proposed } = match judge::compare(&self.policy, &mut self.site, record) {
             Ok(comparison) => comparison,
-            Err(cause) => return self.skip(cause, record, 1),
+            Err(cause) => return self.skip(cause, record, count),
         };
 
         if was_allowed == proposed.allow {
-            self.outcome.unchanged += 1;
+            self.outcome.unchanged = self.outcome.unchanged.saturating_add(count);
             return;
         }
 
         if proposed.allow && input.phase() == Phase::Connect && !input.is_lookup() {
-            self.skip(Unjudged::UnseenRequests, record, 1);
+            self.skip(Unjudged::UnseenRequests, record, count);
         }
 
         let (changes, call) = if was_allowed {
@@ -170,9 +171,9 @@ impl Simulation {
             (&mut self.outcome.newly_allowed, Call::new(&input, record.reason.as_str(), &proposed.rule_id))
         };
 
-        changes.count += 1;
+        changes.count = changes.count.saturating_add(count);
         if changes.groups.len() < MAX_GROUPS || changes.groups.contains_key(&call) {
-            changes.groups.entry(call).or_default().add(record, 1, input.path());
+            changes.groups.entry(call).or_default().add(record, count, input.path());
         }
     }
 
@@ -207,7 +208,7 @@ impl Tally {
     fn add(&mut self, record: &NetworkRecord, count: u64, path: Option<&str>) {
         self.count = self.count.saturating_add(count);
         if self.example_id.is_empty() {
-            self.example_id = sanitize(&record.decision_id);
+            self.example_id = sanitize(record.id());
         }
         if self.example_paths.len() < MAX_EXAMPLE_PATHS {
             self.example_paths.extend(path.map(sanitize));

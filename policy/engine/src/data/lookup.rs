@@ -150,7 +150,7 @@ impl NodeData {
     }
 
     /// Returns the keys under which the rules of `workload` are stored: its own, and the IDs of its groups.
-    pub(super) fn subjects(&self, workload: &str) -> impl Iterator<Item = &str> {
+    pub(crate) fn subjects(&self, workload: &str) -> impl Iterator<Item = &str> {
         let found = self.find(workload).into_iter();
         found.flat_map(|(key, entry)| std::iter::once(key).chain(entry.groups.iter().map(String::as_str)))
     }

@@ -42,11 +42,14 @@ impl Egress {
     }
 
     /// Returns the TCP and ICMP rules, except those for groups, in unspecified order.
-    pub(super) fn rules(&self) -> impl Iterator<Item = &RuleEntry> {
-        let suffix = self.suffix.iter().map(|entry| &entry.rules);
-        let cidr = self.cidr.iter().map(|entry| &entry.rules);
-        let icmp = self.icmp.iter().map(|entry| &entry.rules);
-        self.exact.values().chain(self.public.values()).chain(suffix).chain(cidr).chain(icmp).flatten()
+    pub(crate) fn rules(&self) -> impl Iterator<Item = &RuleEntry> {
+        // Exhaustive, so that a new table cannot be forgotten.
+        let Self { exact, suffix, public, cidr, icmp, groups: _, udp: _ } = self;
+
+        let suffix = suffix.iter().map(|entry| &entry.rules);
+        let cidr = cidr.iter().map(|entry| &entry.rules);
+        let icmp = icmp.iter().map(|entry| &entry.rules);
+        exact.values().chain(public.values()).chain(suffix).chain(cidr).chain(icmp).flatten()
     }
 }
 
@@ -108,6 +111,18 @@ pub struct IngressPort {
     pub jwt: BTreeMap<String, Vec<RuleEntry>>,
 }
 
+impl IngressPort {
+    /// Returns all rules, in unspecified order.
+    pub(crate) fn rules(&self) -> impl Iterator<Item = &RuleEntry> {
+        let Self { peer, groups, external, cidr, pods, jwt } = self;
+
+        let cidr = cidr.iter().map(|entry| &entry.rules);
+        let pods = pods.iter().map(|entry| &entry.rules);
+        let lists = peer.values().chain(groups.values()).chain(jwt.values()).chain(cidr).chain(pods);
+        lists.flatten().chain(external.values().flat_map(ExternalPeers::rules))
+    }
+}
+
 /// The rules for peers authenticated by one external CA.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
@@ -127,6 +142,16 @@ pub struct ExternalPeers {
     /// Rules by subject common name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub cn: BTreeMap<String, Vec<RuleEntry>>,
+}
+
+impl ExternalPeers {
+    fn rules(&self) -> impl Iterator<Item = &RuleEntry> {
+        let Self { exact, prefix, dns, dns_suffix, cn } = self;
+
+        let prefix = prefix.iter().map(|entry| &entry.rules);
+        let dns_suffix = dns_suffix.iter().map(|entry| &entry.rules);
+        exact.values().chain(dns.values()).chain(cn.values()).chain(prefix).chain(dns_suffix).flatten()
+    }
 }
 
 /// The rules for a wildcard peer name such as `*.partner.example`.

@@ -30,8 +30,10 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::REGO;
+pub use crate::WASM_FILE;
 use crate::data::{EgressTarget, NodeData, SCHEMA};
 use crate::decision::{Decision, DecisionReason};
+use crate::fold::{LiteralIndex, PathFolder};
 use crate::input::Input;
 use crate::modules::{self, RefusedFunctionError};
 use crate::site::{SiteModuleError, SitePolicy};
@@ -43,8 +45,6 @@ use crate::site::{SiteModuleError, SitePolicy};
 const EVALUATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of idle engine instances in the pool.
 const MAX_IDLE_INSTANCES: usize = 256;
-/// Bundle file with the Wasm policy. Its presence selects the Wasm engine.
-pub const WASM_FILE: &str = "policy.wasm";
 /// The decision rule, in OPA's entrypoint syntax.
 pub const WASM_ENTRY_POINT: &str = "nova/authz/decision";
 /// Bundle file with the test vectors.
@@ -58,6 +58,8 @@ pub type CaCertificates = Arc<[Vec<u8>]>;
 pub struct Policy {
     loaded: Arc<LoadedBundle>,
     pool: Arc<InstancePool>,
+    /// `None` unless the engine is known to run only the built-in policy.
+    literals: Option<Arc<LiteralIndex>>,
 }
 
 /// A policy evaluation backend.
@@ -234,11 +236,12 @@ impl Policy {
             None => Box::new(rego::RegoEngine::new(&modules, &text)?),
         };
 
+        let literals = LiteralIndex::new(&bundle, &data).map(Arc::new);
         let sha256 = bundle.sha256().to_owned();
         let revision = bundle.manifest().revision.clone();
         let loaded =
             LoadedBundle { revision, serial, expires, sha256, data, external_cas, vectors, site, has_custom_rego };
-        let policy = Self { loaded: Arc::new(loaded), pool: Arc::new(InstancePool::new(engine)) };
+        let policy = Self { loaded: Arc::new(loaded), pool: Arc::new(InstancePool::new(engine)), literals };
 
         // Detect an engine that cannot start now, rather than on the first request.
         policy.warm(1)?;
@@ -263,12 +266,12 @@ impl Policy {
             data,
             vectors,
         };
-        Ok(Self { loaded: Arc::new(loaded), pool: Arc::new(InstancePool::new(Box::new(engine))) })
+        Ok(Self { loaded: Arc::new(loaded), pool: Arc::new(InstancePool::new(Box::new(engine))), literals: None })
     }
 
     /// Returns the same policy backed by `engine`, without validating it. Intended for conformance tests.
     pub fn with_engine(&self, engine: impl Engine + 'static) -> Self {
-        Self { loaded: Arc::clone(&self.loaded), pool: Arc::new(InstancePool::new(Box::new(engine))) }
+        Self { loaded: Arc::clone(&self.loaded), pool: Arc::new(InstancePool::new(Box::new(engine))), literals: None }
     }
 
     /// Returns the engine name for audit records: `regorus` or `opa-wasm`.
@@ -334,6 +337,13 @@ impl Policy {
     /// Returns whether the bundle has other Rego than [`REGO`], so that its rules alone do not predict a decision.
     pub(crate) fn has_custom_rego(&self) -> bool {
         self.loaded.has_custom_rego
+    }
+
+    /// Returns the folder for all inputs that [differ from `request` only in their path](Input::except_path). Those
+    /// with equal keys get the same decision and dial target.
+    pub fn path_folder(&self, request: &Input) -> PathFolder {
+        let folder = self.literals.as_ref().and_then(|literals| literals.folder(self.data(), request));
+        folder.unwrap_or_default()
     }
 
     /// Returns the bundle revision, for logs and audit records.

@@ -10,6 +10,7 @@ mod recorded;
 mod token;
 
 use std::collections::BTreeSet;
+use std::hash::Hash;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -24,7 +25,7 @@ pub use mcp::McpMessage;
 pub use pod::OrdinaryPod;
 pub(crate) use pod::without_pod;
 use recorded::CachedHash;
-pub use recorded::{AuditFields, AuditInputError, InputHash, InputPatch};
+pub use recorded::{AuditFields, AuditInputError, InputHash, InputPatch, InputTemplate};
 pub use token::Token;
 
 use nova_model::host::Host;
@@ -247,7 +248,7 @@ impl Input {
         fields.mcp_tool = None;
         fields.carries = None;
         fields.method = Some(method.into());
-        fields.path = Some(path.path().into());
+        fields.path = Some(path.to_shared_path());
         fields.readings = path.alternates().cloned();
         Self(fields)
     }
@@ -293,6 +294,7 @@ impl Input {
 
     /// Adds the method that the server may execute instead of the request's own. Has no effect outside the request phase.
     #[must_use]
+    #[inline]
     pub fn with_method_override(self, method: Option<&str>) -> Self {
         if self.0.phase == Phase::Request {
             self.modify(|fields| fields.method_override = method.map(Arc::from))
@@ -337,7 +339,7 @@ impl Input {
     /// Sets the canonical request path.
     pub fn with_path(self, path: &CanonicalPath) -> Self {
         self.modify(|fields| {
-            fields.path = Some(path.path().into());
+            fields.path = Some(path.to_shared_path());
             fields.readings = path.alternates().cloned();
         })
     }
@@ -372,6 +374,23 @@ impl Input {
         change(&mut self.0);
         self.0.hash = CachedHash::default();
         self
+    }
+
+    /// Returns a view that compares and hashes every field but the path. It includes the path's other interpretations.
+    #[inline]
+    pub fn except_path(&self) -> impl Eq + Hash {
+        // Exhaustive, so that a new field cannot be forgotten.
+        #[rustfmt::skip]
+        let Fields {
+            direction, phase, source, target, port, peer, peer_ca, peer_dns, peer_cn, peer_pod, src_ip, jwt, dest_host,
+            dest_port, icmp, protocol, method, method_override, readings, upgrade, mcp_method, mcp_tool, carries, can,
+            path: _, hash: _,
+        } = &self.0;
+
+        let egress = (source, dest_host, dest_port, icmp, protocol, can);
+        let ingress = (target, port, peer, peer_ca, peer_dns, peer_cn, peer_pod, src_ip, jwt);
+        let request = (method, method_override, readings, upgrade, mcp_method, mcp_tool, carries);
+        (direction, phase, egress, ingress, request)
     }
 
     /// Returns whether this is an egress or an ingress input.
@@ -582,6 +601,11 @@ impl Input {
     /// Returns the canonical request path.
     pub fn path(&self) -> Option<&str> {
         self.0.path.as_deref()
+    }
+
+    /// Returns whether the path has an ambiguity other than an encoded slash.
+    pub(crate) fn has_readings(&self) -> bool {
+        self.0.readings.is_some()
     }
 
     /// Returns the other ways in which servers may interpret the path.

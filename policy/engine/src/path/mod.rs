@@ -115,7 +115,7 @@ impl PathError {
 /// A request path that is unambiguous or whose interpretations are all known, together with its query.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct CanonicalPath {
-    text: String,
+    text: Arc<str>,
     path_len: usize,
     alternates: Option<Arc<AlternatePaths>>,
 }
@@ -126,6 +126,35 @@ impl CanonicalPath {
     /// # Errors
     /// Returns a [`PathError`] if the target is malformed or too long, or if servers could disagree on its meaning.
     pub fn parse(target: &[u8]) -> Result<Self, PathError> {
+        Self::parse_plain(target).map_or_else(|| Self::normalize(target), Ok)
+    }
+
+    /// Accepts, in one pass, the common target that has no escape, empty segment or segment that starts with a dot.
+    fn parse_plain(target: &[u8]) -> Option<Self> {
+        let mut previous = *target.first().filter(|first| **first == b'/')?;
+        let mut path_len = 1;
+        for &byte in &target[1..] {
+            match byte {
+                b'/' | b'.' if previous == b'/' => return None,
+                b'a'..=b'z' | b'-'..=b':' | b'@'..=b'Z' | b'_' => path_len += 1,
+                b'?' => break,
+                _ => return None,
+            }
+            previous = byte;
+        }
+
+        if path_len > MAX_PATH_LEN {
+            return None;
+        }
+        if let Some(query) = target.get(path_len + 1..) {
+            validate_query(query).ok()?;
+        }
+
+        let text = std::str::from_utf8(target).ok()?;
+        Some(Self { text: text.into(), path_len, alternates: None })
+    }
+
+    fn normalize(target: &[u8]) -> Result<Self, PathError> {
         let (path, query) = match target.iter().position(|byte| *byte == b'?') {
             Some(offset) => (&target[..offset], Some(&target[offset + 1..])),
             None => (target, None),
@@ -140,7 +169,7 @@ impl CanonicalPath {
             text.push_str(validate_query(query)?);
         }
 
-        Ok(Self { text, path_len, alternates })
+        Ok(Self { text: text.into(), path_len, alternates })
     }
 
     /// Parses a target for a server that neither resolves dot segments nor decodes twice. Only the spelling of escapes
@@ -154,7 +183,7 @@ impl CanonicalPath {
         }
 
         let mut text = normalize_encoding(path, EscapeMode::Literal).ok().filter(|text| text.len() <= MAX_PATH_LEN)?;
-        if Self::parse(text.as_bytes()).is_ok_and(|strict| strict.text == text) {
+        if Self::parse(text.as_bytes()).is_ok_and(|strict| *strict.text == text) {
             return None;
         }
 
@@ -164,19 +193,24 @@ impl CanonicalPath {
         }
 
         let alternates = AlternatePaths::from([(Ambiguity::Literal.option(), Vec::new())]);
-        Some(Self { text, path_len, alternates: Some(Arc::new(alternates)) })
+        Some(Self { text: text.into(), path_len, alternates: Some(Arc::new(alternates)) })
     }
 
     /// Returns the asterisk-form target of `OPTIONS *`, which only matches rules that list `*` explicitly.
     ///
     /// The caller must check that the method is OPTIONS.
     pub fn asterisk() -> Self {
-        Self { text: "*".to_owned(), path_len: 1, alternates: None }
+        Self { text: "*".into(), path_len: 1, alternates: None }
     }
 
     /// Returns the path without the query. Rules are matched against this.
     pub fn path(&self) -> &str {
         &self.text[..self.path_len]
+    }
+
+    /// Returns [`Self::path`], without a copy unless the target has a query.
+    pub(crate) fn to_shared_path(&self) -> Arc<str> {
+        if self.path_len == self.text.len() { Arc::clone(&self.text) } else { self.path().into() }
     }
 
     /// Returns the other interpretations of the path, if it is ambiguous.

@@ -230,6 +230,11 @@ proptest! {
     }
 
     #[test]
+    fn plain_targets_need_no_normalization(target in "/?([a/.?]|[a/]|[ -~]){0,8}") {
+        prop_assert_eq!(parse(&target), CanonicalPath::normalize(target.as_bytes()));
+    }
+
+    #[test]
     fn accepts_only_printable_bytes(bytes: Vec<u8>) {
         if let Ok(path) = CanonicalPath::parse(&bytes) {
             prop_assert!(path.path_and_query().bytes().all(|byte| byte.is_ascii_graphic()));

@@ -152,6 +152,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ValidatedIo<S> {
         &self.inner
     }
 
+    /// Returns the wrapped stream. Reading from it or writing to it bypasses the validator.
+    pub fn inner_mut(&mut self) -> &mut S {
+        &mut self.inner
+    }
+
+    /// Returns whether a CONNECT or an upgrade has succeeded.
+    pub fn is_upgraded(&self) -> bool {
+        self.exchange.is_raw()
+    }
+
+    /// Prepares the stream for [`crate::direct::Connection::new`]. Does nothing unless every exchange is complete and
+    /// all validated input has been read.
+    pub fn start_index(&mut self) {
+        if self.is_idle() && self.released == 0 {
+            self.inbound_mut().start_index();
+        }
+    }
+
     /// Returns the stream and any bytes read but not delivered. After a successful CONNECT or upgrade, those are the
     /// start of the tunnel.
     pub fn into_parts(self) -> (S, Bytes) {
@@ -199,6 +217,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ValidatedIo<S> {
             Role::Server => self.exchange.request_validator(),
             Role::Client => self.exchange.response_validator(),
         }
+    }
+
+    pub(crate) fn inbound_mut(&mut self) -> &mut Validator {
+        match self.role {
+            Role::Server => self.exchange.request_validator_mut(),
+            Role::Client => self.exchange.response_validator_mut(),
+        }
+    }
+
+    pub(crate) fn exchange(&self) -> &ExchangeTracker {
+        &self.exchange
+    }
+
+    /// Returns whether input has been received that the reader has not seen.
+    pub(crate) fn has_buffered_input(&self) -> bool {
+        !self.read_buf.is_empty()
     }
 
     /// Passes inbound bytes to the validator and returns how many it releases, or `None` if it rejects them.

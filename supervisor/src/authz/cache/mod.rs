@@ -1,27 +1,36 @@
 //! Per-thread cache of policy decisions, partitioned by endpoint. A decision depends only on the bundle and the input,
 //! so entries stay valid until another bundle is activated.
 //!
+//! Requests whose paths no rule can tell apart share an entry; [`nova_engine::fold`] has the argument. Each of them
+//! still gets its own input, for its permit and its audit record.
+//!
 //! Clients control request paths, so the cache is bounded and isolates its partitions: one endpoint cannot evict
 //! another's decisions, and denials never evict grants. The bound also limits the cost of hash collisions, so a fast,
 //! randomly seeded hash is sufficient.
+
+mod table;
 
 use std::collections::HashMap;
 use std::sync::Arc;
 
 use foldhash::fast::RandomState;
-use nova_engine::decision::{Decision, DecisionReason};
+use nova_engine::decision::DecisionReason;
 use nova_engine::engine::Policy;
 use nova_engine::input::Input;
+
+use self::table::DecisionTable;
+use super::outcome::Evaluation;
 
 /// Maximum number of grants, and separately of denials, per endpoint.
 const MAX_ENTRIES: usize = 512;
 /// Maximum combined length of a cached input's path, methods and tool. With [`MAX_ENTRIES`], this bounds an endpoint to
-/// about half a megabyte.
+/// about two megabytes.
 const MAX_INPUT_LEN: usize = 256;
 /// More than the number of busy endpoints on any node. Beyond it, the least recently used endpoint is evicted.
 const MAX_ENDPOINTS: usize = 256;
 
-/// Decisions of one bundle, keyed by endpoint and complete input.
+/// Decisions of one bundle, keyed by endpoint and query. A query is an input before the decider has completed it, which
+/// it does in the same way for all queries of an endpoint.
 #[derive(Default)]
 pub(super) struct DecisionCache {
     /// The bundle shared by all threads. Holding it prevents another bundle from reusing its address.
@@ -35,8 +44,8 @@ pub(super) struct DecisionCache {
 
 #[derive(Default)]
 struct EndpointDecisions {
-    granted: HashMap<Arc<Input>, Decision, RandomState>,
-    denied: HashMap<Arc<Input>, Decision, RandomState>,
+    granted: DecisionTable,
+    denied: DecisionTable,
     /// The value of `clock` at the last lookup.
     last_used: u64,
 }
@@ -58,23 +67,22 @@ impl DecisionCache {
         self.shared.as_ref().map(Arc::as_ptr) != active.map(Arc::as_ptr)
     }
 
-    /// Looks up the endpoint's decision for `input` under the current bundle.
-    pub(super) fn get(&mut self, endpoint: &str, input: &Input) -> Option<(Arc<Input>, Decision)> {
+    /// Looks up the endpoint's decision for `query` under the current bundle.
+    pub(super) fn get(&mut self, endpoint: &str, query: &Input) -> Option<Evaluation> {
+        if is_uncacheable(query) {
+            return None;
+        }
+
         self.clock += 1;
         let decisions = self.endpoints.get_mut(endpoint)?;
         decisions.last_used = self.clock;
-        let (input, decision) =
-            decisions.granted.get_key_value(input).or_else(|| decisions.denied.get_key_value(input))?;
-        Some((Arc::clone(input), decision.clone()))
+        decisions.granted.get(query).or_else(|| decisions.denied.get(query))
     }
 
-    /// Caches a decision of the current bundle. Engine errors are not cached, nor are decisions involving a token,
-    /// which must not outlive it.
-    #[allow(clippy::mutable_key_type, reason = "an input caches its hash, which is excluded from comparison")]
-    pub(super) fn insert(&mut self, endpoint: &str, input: &Arc<Input>, decision: &Decision) {
-        let chosen = [input.path(), input.method(), input.mcp_method(), input.mcp_tool()];
-        let len: usize = chosen.into_iter().flatten().map(str::len).sum();
-        if decision.reason == DecisionReason::EngineError || input.token().is_some() || len > MAX_INPUT_LEN {
+    /// Caches a decision of the current bundle, unless it is an engine error.
+    pub(super) fn insert(&mut self, endpoint: &str, query: &Input, evaluation: &Evaluation) {
+        let decision = evaluation.decision();
+        if decision.reason == DecisionReason::EngineError || is_uncacheable(query) {
             return;
         }
 
@@ -84,13 +92,14 @@ impl DecisionCache {
             self.endpoints.insert(endpoint.into(), decisions);
         }
 
+        let Some(policy) = &self.local else { return };
         let Some(decisions) = self.endpoints.get_mut(endpoint) else { return };
-        let entries = if decision.allow { &mut decisions.granted } else { &mut decisions.denied };
-        if entries.len() >= MAX_ENTRIES {
-            entries.clear();
+        let table = if decision.allow { &mut decisions.granted } else { &mut decisions.denied };
+        if table.len() >= MAX_ENTRIES {
+            *table = DecisionTable::default();
         }
 
-        entries.insert(Arc::clone(input), decision.clone());
+        table.insert(policy, query, evaluation);
     }
 
     /// Evicts the least recently used endpoint if the cache is full.
@@ -105,5 +114,14 @@ impl DecisionCache {
     }
 }
 
+/// Returns whether `input` is too long, or has a token, which a decision must not outlive.
+fn is_uncacheable(input: &Input) -> bool {
+    let chosen = [input.path(), input.method(), input.mcp_method(), input.mcp_tool()];
+    let len: usize = chosen.into_iter().flatten().map(str::len).sum();
+    input.token().is_some() || len > MAX_INPUT_LEN
+}
+
+#[cfg(test)]
+mod properties;
 #[cfg(test)]
 mod tests;

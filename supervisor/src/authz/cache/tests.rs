@@ -1,6 +1,7 @@
 use std::collections::BTreeMap;
 
 use nova_engine::data::NodeData;
+use nova_engine::decision::Decision;
 use nova_engine::input::{Peer, Token};
 use nova_engine::path::CanonicalPath;
 use nova_model::host::Host;
@@ -12,9 +13,21 @@ fn path(text: &str) -> CanonicalPath {
     CanonicalPath::parse(text.as_bytes()).unwrap()
 }
 
-fn request_input(source: &str, target: &str) -> Arc<Input> {
+fn request_input(source: &str, target: &str) -> Input {
     let host = Host::parse("a.example").unwrap();
-    Arc::new(Input::egress_request(source, &host, 443, "GET", &path(target)))
+    Input::egress_request(source, &host, 443, "GET", &path(target))
+}
+
+/// Returns a cache whose bundle has no workloads, so that it folds no paths.
+fn new_cache() -> DecisionCache {
+    let mut cache = DecisionCache::default();
+    cache.sync_policy(Some(&policy(0, NodeData::default())));
+    cache
+}
+
+fn insert(cache: &mut DecisionCache, endpoint: &str, input: &Input, decision: Decision) {
+    let evaluation = Evaluation::new(cache.local.as_ref().unwrap(), input.clone(), decision);
+    cache.insert(endpoint, input, &evaluation);
 }
 
 fn granted() -> Decision {
@@ -29,19 +42,19 @@ fn denied() -> Decision {
 /// A client that requests a new path every time can evict only its own endpoint's entries.
 #[test]
 fn isolates_eviction() {
-    let mut cache = DecisionCache::default();
+    let mut cache = new_cache();
     let others = request_input("b", "/v1");
     let own = request_input("x", "/v1");
-    cache.insert("pod-b", &others, &granted());
-    cache.insert("pod-x", &own, &granted());
+    insert(&mut cache, "pod-b", &others, granted());
+    insert(&mut cache, "pod-x", &own, granted());
 
     for n in 0..10 * MAX_ENTRIES {
-        cache.insert("pod-x", &request_input("x", &format!("/{n}")), &denied());
+        insert(&mut cache, "pod-x", &request_input("x", &format!("/{n}")), denied());
     }
 
     assert!(cache.get("pod-b", &others).is_some() && cache.get("pod-x", &own).is_some());
     for n in 0..10 * MAX_ENTRIES {
-        cache.insert("pod-x", &request_input("x", &format!("/granted/{n}")), &granted());
+        insert(&mut cache, "pod-x", &request_input("x", &format!("/granted/{n}")), granted());
     }
 
     assert!(cache.get("pod-b", &others).is_some());
@@ -50,23 +63,23 @@ fn isolates_eviction() {
 
 #[test]
 fn enforces_size_limits() {
-    let mut cache = DecisionCache::default();
+    let mut cache = new_cache();
     for n in 0..3 * MAX_ENTRIES {
-        cache.insert("pod-x", &request_input("x", &format!("/{n}")), &granted());
-        cache.insert("pod-x", &request_input("x", &format!("/no/{n}")), &denied());
+        insert(&mut cache, "pod-x", &request_input("x", &format!("/{n}")), granted());
+        insert(&mut cache, "pod-x", &request_input("x", &format!("/no/{n}")), denied());
         let decisions = &cache.endpoints["pod-x"];
         assert!(decisions.granted.len() <= MAX_ENTRIES && decisions.denied.len() <= MAX_ENTRIES);
     }
 
     let long = request_input("x", &format!("/{}", "a".repeat(MAX_INPUT_LEN)));
-    cache.insert("pod-x", &long, &granted());
+    insert(&mut cache, "pod-x", &long, granted());
     assert!(cache.get("pod-x", &long).is_none());
 
     let busy = request_input("busy", "/");
-    cache.insert("pod-busy", &busy, &granted());
+    insert(&mut cache, "pod-busy", &busy, granted());
 
     for n in 0..3 * MAX_ENDPOINTS {
-        cache.insert(&format!("pod-{n}"), &request_input("x", "/"), &granted());
+        insert(&mut cache, &format!("pod-{n}"), &request_input("x", "/"), granted());
         assert!(cache.get("pod-busy", &busy).is_some(), "a recently used endpoint should stay cached");
         assert!(cache.endpoints.len() <= MAX_ENDPOINTS);
     }
@@ -74,15 +87,15 @@ fn enforces_size_limits() {
 
 #[test]
 fn keys_on_input_endpoint_and_bundle() {
-    let mut cache = DecisionCache::default();
+    let mut cache = new_cache();
     let first = policy(1, NodeData::default());
     let second = policy(2, NodeData::default());
     assert!(cache.sync_policy(Some(&first)).is_some());
 
     let input = request_input("x", "/v1");
-    cache.insert("pod-x", &input, &granted());
-    let (cached, decision) = cache.get("pod-x", &request_input("x", "/v1")).unwrap();
-    assert!(Arc::ptr_eq(&cached, &input) && decision == granted());
+    insert(&mut cache, "pod-x", &input, granted());
+    let cached = cache.get("pod-x", &request_input("x", "/v1")).unwrap();
+    assert!(*cached.input == input && *cached.decision() == granted());
     assert!(cache.get("pod-y", &input).is_none());
 
     let host = Host::parse("a.example").unwrap();
@@ -102,25 +115,42 @@ fn keys_on_input_endpoint_and_bundle() {
     assert_eq!(cache.sync_policy(Some(&second)).map(|policy| policy.serial()), Some(2));
     assert!(cache.get("pod-x", &input).is_none(), "a new bundle should clear the cache");
 
-    cache.insert("pod-x", &input, &denied());
+    insert(&mut cache, "pod-x", &input, denied());
     assert!(cache.sync_policy(None).is_none());
     assert!(cache.get("pod-x", &input).is_none(), "removing the bundle should clear the cache");
 }
 
 #[test]
-fn skips_tokens_and_engine_errors() {
+fn new_id_hits_with_own_input() {
+    let workloads = serde_json::json!({"t/x": {"tenant": "t", "spiffe_id": "spiffe://t/t/t/w/x"}});
+    let data = NodeData { workloads: serde_json::from_value(workloads).unwrap(), ..NodeData::default() };
+
     let mut cache = DecisionCache::default();
+    cache.sync_policy(Some(&policy(1, data)));
+    insert(&mut cache, "pod-x", &request_input("t/x", "/1"), granted());
+
+    let query = request_input("t/x", "/2");
+    let hit = cache.get("pod-x", &query).unwrap();
+    assert_eq!(*hit.input, query);
+
+    let repeated = cache.get("pod-x", &query).unwrap();
+    assert!(Arc::ptr_eq(&repeated.input, &hit.input), "a repeated path should reuse the input and its hash");
+}
+
+#[test]
+fn skips_tokens_and_engine_errors() {
+    let mut cache = new_cache();
     let peer = std::net::IpAddr::from([10, 0, 0, 1]);
     let request = Input::ingress_request("a", "https", &Peer::Anonymous, peer, "GET", &path("/v1"));
     let token = Token { issuer: "https://issuer.example".into(), subject: None, claims: BTreeMap::new() };
-    let with_token = Arc::new(request.with_token(Arc::new(token)));
+    let with_token = request.with_token(Arc::new(token));
     assert!(with_token.token().is_some());
 
-    cache.insert("pod-a", &with_token, &granted());
-    cache.insert("pod-a", &with_token, &denied());
+    insert(&mut cache, "pod-a", &with_token, granted());
+    insert(&mut cache, "pod-a", &with_token, denied());
     assert!(cache.get("pod-a", &with_token).is_none());
 
     let input = request_input("x", "/v1");
-    cache.insert("pod-x", &input, &Decision::deny(DecisionReason::EngineError));
+    insert(&mut cache, "pod-x", &input, Decision::deny(DecisionReason::EngineError));
     assert!(cache.get("pod-x", &input).is_none());
 }

@@ -10,10 +10,10 @@ use crate::cause::{causes, describe};
 /// An error that aborts a body. Its source carries the HTTP/2 error code, if any, with which the opposite stream is
 /// reset.
 #[derive(Debug, thiserror::Error)]
-pub enum BodyError {
+pub(crate) enum BodyError {
     /// An HTTP/1 response body from the app or upstream failed.
     #[error("the response body was interrupted")]
-    UpstreamHttp1(#[source] hyper::Error),
+    UpstreamHttp1(#[source] Box<dyn Error + Send + Sync>),
     /// An HTTP/2 response body from the app or upstream failed.
     #[error("the response body was interrupted")]
     UpstreamHttp2(#[source] h2::Error),
@@ -22,8 +22,8 @@ pub enum BodyError {
     ClientAborted(#[source] h2::Error),
     /// An HTTP/1 request body failed. The error is not exposed as a source, because [`is_out_of_memory`] would
     /// attribute it to the upstream connection.
-    #[error("the request body was interrupted: {}", describe(.0))]
-    ClientHttp1(hyper::Error),
+    #[error("the request body was interrupted: {}", describe(.0.as_ref()))]
+    ClientHttp1(Box<dyn Error + Send + Sync>),
     /// The body stalled, or arrived too slowly.
     #[error("the body timed out")]
     TimedOut,
@@ -49,7 +49,7 @@ impl BodyError {
     }
 
     /// Returns the HTTP/2 error code with which to reset the stream.
-    pub fn code(&self) -> h2::Reason {
+    pub(crate) fn code(&self) -> h2::Reason {
         if matches!(self, Self::ClientHttp1(_)) {
             return h2::Reason::CANCEL;
         }

@@ -6,6 +6,7 @@ mod expect;
 mod replay;
 mod request;
 mod response;
+mod upload;
 mod upstream;
 
 pub(crate) use self::drain::StreamDrain;
@@ -13,6 +14,7 @@ pub(crate) use self::error::{BodyError, is_out_of_memory};
 pub(crate) use self::replay::BodyRecorder;
 pub(crate) use self::request::{BufferBodyError, InboundBody, RequestBody, RequestBodyMeter};
 pub(crate) use self::response::{ForwardedBody, InFlight, ResponseBody, ReturnToPool, is_bodiless};
+pub(crate) use self::upload::DirectUpload;
 pub(crate) use self::upstream::{H2ResponseBody, UploadTask, UpstreamBody};
 pub(crate) use super::limits::BodyRules;
 

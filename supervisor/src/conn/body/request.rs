@@ -20,6 +20,7 @@ use super::expect::{ContinueSignal, ContinueWaiter};
 use super::replay::{BodyRecorder, RecordedBody};
 use super::{BodyError, StreamDrain, content_length};
 use crate::cause::log_cause;
+use crate::conn::direct::DirectBody;
 use crate::conn::limits::{BodyRules, PacedBody};
 use crate::credentials::sigv4::ChunkSigner;
 use crate::protocol::headers::strip_trailers;
@@ -29,7 +30,7 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Progress of a request body, shared with the task that awaits the response.
 #[derive(Default)]
-pub struct RequestBodyMeter {
+pub(crate) struct RequestBodyMeter {
     bytes: Cell<u64>,
     done: Cell<bool>,
     aborted: Cell<bool>,
@@ -61,17 +62,17 @@ impl RequestBodyMeter {
     }
 
     /// Returns whether the entire body has been forwarded.
-    pub fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         self.done.get()
     }
 
     /// Returns the number of payload and trailer bytes forwarded so far.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes.get()
     }
 
     /// Returns whether the body ended with an error.
-    pub fn is_aborted(&self) -> bool {
+    pub(crate) fn is_aborted(&self) -> bool {
         self.aborted.get()
     }
 
@@ -96,14 +97,15 @@ impl RequestBodyMeter {
 
     /// Returns the validation error that aborted an HTTP/2 body, if any. For HTTP/1, the validator records the error
     /// instead.
-    pub fn rejection(&self) -> Option<RejectReason> {
+    pub(crate) fn rejection(&self) -> Option<RejectReason> {
         self.rejection.get()
     }
 }
 
 /// A request body as received from the client.
-pub enum InboundBody {
+pub(crate) enum InboundBody {
     Http1(Incoming),
+    Direct(DirectBody),
     Http2(Http2RequestBody),
     /// A fully buffered body, with the permit that bounds the number of such buffers.
     Buffered(Bytes, Option<OwnedSemaphorePermit>),
@@ -111,7 +113,7 @@ pub enum InboundBody {
 
 /// An error from buffering a request body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BufferBodyError {
+pub(crate) enum BufferBodyError {
     TooLong,
     TimedOut,
     Aborted,
@@ -119,7 +121,7 @@ pub enum BufferBodyError {
 
 /// The receiving half of an HTTP/2 stream. Flow-control capacity is released only as data is consumed, so a slow
 /// upstream applies backpressure to the client.
-pub struct Http2RequestBody {
+pub(crate) struct Http2RequestBody {
     drain: Rc<StreamDrain>,
     data_done: bool,
     /// Bytes still expected according to `Content-Length`, which h2 enforces.
@@ -140,6 +142,7 @@ impl InboundBody {
     pub(crate) fn is_end_stream(&self) -> bool {
         match self {
             Self::Http1(body) => body.is_end_stream(),
+            Self::Direct(body) => body.is_end_stream(),
             Self::Http2(body) => body.first_chunk.is_none() && body.drain.stream().is_end_stream(),
             Self::Buffered(remaining, _) => remaining.is_empty(),
         }
@@ -160,7 +163,8 @@ impl InboundBody {
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         match self {
-            Self::Http1(body) => Pin::new(body).poll_frame(cx).map_err(BodyError::ClientHttp1),
+            Self::Http1(body) => Pin::new(body).poll_frame(cx).map_err(|error| BodyError::ClientHttp1(error.into())),
+            Self::Direct(body) => body.poll_frame(cx).map_err(|error| BodyError::ClientHttp1(error.into())),
             Self::Http2(body) => body.poll_frame(cx),
             Self::Buffered(remaining, _) if remaining.is_empty() => Poll::Ready(None),
             Self::Buffered(remaining, permit) => {
@@ -174,6 +178,7 @@ impl InboundBody {
     pub(crate) fn size_hint(&self) -> SizeHint {
         match self {
             Self::Http1(body) => body.size_hint(),
+            Self::Direct(body) => body.size_hint(),
             Self::Http2(body) => body.remaining.map_or_else(SizeHint::default, SizeHint::with_exact),
             Self::Buffered(remaining, _) => SizeHint::with_exact(remaining.len() as u64),
         }
@@ -240,7 +245,7 @@ impl Drop for Http2RequestBody {
 ///
 /// It is two words long, because hyper moves each request several times and reserves space for 32 per connection.
 #[derive(Default)]
-pub struct RequestBody(BodyKind);
+pub(crate) struct RequestBody(BodyKind);
 
 #[derive(Default)]
 enum BodyKind {
@@ -264,7 +269,7 @@ struct MeteredBody {
 
 impl RequestBody {
     /// Applies `rules` to `inner`, and returns the meter that tracks its progress.
-    pub fn new(inner: InboundBody, rules: BodyRules) -> (Self, Rc<RequestBodyMeter>) {
+    pub(crate) fn new(inner: InboundBody, rules: BodyRules) -> (Self, Rc<RequestBodyMeter>) {
         let meter = Rc::new(RequestBodyMeter::default());
         meter.done.set(inner.is_complete());
 
@@ -295,7 +300,7 @@ impl RequestBody {
 
     /// Replaces the signatures of a new `aws-chunked` body as it streams.
     #[must_use]
-    pub fn signed_by(mut self, signer: ChunkSigner) -> Self {
+    pub(crate) fn signed_by(mut self, signer: ChunkSigner) -> Self {
         if let BodyKind::Metered(body) = &mut self.0 {
             body.signer = Some(Box::new(signer));
         }
@@ -313,7 +318,7 @@ impl RequestBody {
     ///
     /// # Errors
     /// Fails if the body is longer than `limit` bytes, times out or is aborted.
-    pub async fn read(&mut self, limit: usize) -> Result<Vec<u8>, BufferBodyError> {
+    pub(crate) async fn read(&mut self, limit: usize) -> Result<Vec<u8>, BufferBodyError> {
         if self.size_hint().lower() > limit as u64 {
             return Err(BufferBodyError::TooLong);
         }
@@ -349,7 +354,7 @@ impl RequestBody {
 
     /// Creates a body from buffered `bytes`. `meter` keeps reporting the size received from the client, since `bytes`
     /// may be longer after credential injection.
-    pub fn buffered(bytes: Bytes, meter: &Rc<RequestBodyMeter>, permit: OwnedSemaphorePermit) -> Self {
+    pub(crate) fn buffered(bytes: Bytes, meter: &Rc<RequestBodyMeter>, permit: OwnedSemaphorePermit) -> Self {
         meter.done.set(bytes.is_empty());
         Self::metered(InboundBody::Buffered(bytes, Some(permit)), meter, None)
     }

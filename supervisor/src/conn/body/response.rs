@@ -14,7 +14,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use nova_audit::{DetailCode, Reason};
 use nova_framing::{InsertQueue, MessageLimits, check_trailers};
 
-use super::{BodyError, RequestBodyMeter, UpstreamBody, is_out_of_memory};
+use super::{BodyError, DirectUpload, RequestBodyMeter, UpstreamBody, is_out_of_memory};
 use crate::audit::SentRecord;
 use crate::cause::log_cause;
 use crate::conn::interim::InterimResponses;
@@ -308,6 +308,13 @@ impl Drop for ForwardedBody {
 }
 
 impl ResponseBody {
+    /// Takes the request of a direct exchange, if that is still being sent. The caller must continue it.
+    pub(crate) fn take_upload(&mut self) -> Option<DirectUpload> {
+        let Self::Forwarded(forwarded) = self else { return None };
+        let Some(UpstreamBody::Direct(_, upload)) = &mut forwarded.inner else { return None };
+        upload.take()
+    }
+
     /// Sends the trailers through `inserts`, because hyper writes only those declared in the `Trailer` header.
     pub(crate) fn set_trailer_sink(&mut self, inserts: InsertQueue) {
         if let Self::Forwarded(forwarded) = self {
@@ -355,7 +362,8 @@ impl Body for ResponseBody {
                 }
 
                 forwarded.bytes += data.data_ref().map_or(0, Bytes::len) as u64;
-                if forwarded.is_finished() {
+                // hyper does not poll a body after its trailers.
+                if forwarded.is_finished() || data.is_trailers() {
                     forwarded.finish(Reason::Done);
                 }
             }

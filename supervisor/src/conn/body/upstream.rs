@@ -11,20 +11,23 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use nova_framing::OpenedStreams;
 use tokio::task::JoinHandle;
 
-use super::{BodyError, content_length};
+use super::{BodyError, DirectUpload, content_length};
+use crate::conn::direct::DirectBody;
 
 /// How long a request body may keep uploading after the response has ended. Otherwise a server that never reads it
 /// would hold it open forever.
 const UPLOAD_LINGER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An upstream response body, over either HTTP version.
-pub enum UpstreamBody {
+pub(crate) enum UpstreamBody {
     Http1(Incoming),
+    /// With the request, if that is still being sent.
+    Direct(DirectBody, Option<DirectUpload>),
     Http2(H2ResponseBody),
 }
 
 /// The receiving half of an HTTP/2 stream that we opened. Flow control capacity is released as data is forwarded.
-pub struct H2ResponseBody {
+pub(crate) struct H2ResponseBody {
     stream: RecvStream,
     data_done: bool,
     is_complete: bool,
@@ -39,14 +42,14 @@ pub struct H2ResponseBody {
 ///
 /// It is aborted with the exchange, or after a grace period if the response was complete, because some servers respond
 /// first and keep reading.
-pub struct UploadTask(Option<JoinHandle<()>>);
+pub(crate) struct UploadTask(Option<JoinHandle<()>>);
 
 impl UploadTask {
-    pub fn running(task: JoinHandle<()>) -> Self {
+    pub(crate) fn running(task: JoinHandle<()>) -> Self {
         Self(Some(task))
     }
 
-    pub fn done() -> Self {
+    pub(crate) fn done() -> Self {
         Self(None)
     }
 
@@ -69,7 +72,7 @@ impl Drop for UploadTask {
 }
 
 impl H2ResponseBody {
-    pub fn new(stream: RecvStream, headers: &HeaderMap, upload: UploadTask, streams: OpenedStreams) -> Self {
+    pub(crate) fn new(stream: RecvStream, headers: &HeaderMap, upload: UploadTask, streams: OpenedStreams) -> Self {
         Self { stream, data_done: false, is_complete: false, remaining: content_length(headers), upload, streams }
     }
 
@@ -121,7 +124,8 @@ impl Body for UpstreamBody {
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         match self.get_mut() {
-            Self::Http1(body) => Pin::new(body).poll_frame(cx).map_err(BodyError::UpstreamHttp1),
+            Self::Http1(body) => Pin::new(body).poll_frame(cx).map_err(|error| BodyError::UpstreamHttp1(error.into())),
+            Self::Direct(body, _) => body.poll_frame(cx).map_err(|error| BodyError::UpstreamHttp1(error.into())),
             Self::Http2(body) => body.poll_frame(cx),
         }
     }
@@ -129,6 +133,7 @@ impl Body for UpstreamBody {
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Http1(body) => body.is_end_stream(),
+            Self::Direct(body, _) => body.is_end_stream(),
             Self::Http2(body) => body.is_complete || body.stream.is_end_stream(),
         }
     }
@@ -136,6 +141,7 @@ impl Body for UpstreamBody {
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Http1(body) => body.size_hint(),
+            Self::Direct(body, _) => body.size_hint(),
             Self::Http2(body) => body.remaining.map_or_else(SizeHint::default, SizeHint::with_exact),
         }
     }

@@ -219,6 +219,7 @@ fn backend(backend: Option<ProtoBackend>, diagnostics: &mut Diagnostics) -> Opti
                 diagnostics.check(PhaseReason::BadSocket, nova_model::parse_socket_file(&file).map_err(describe))?;
             Some(Backend::Hybrid { file, vmm_uid: Some(vmm_uid), half_close })
         }
+        Some(ProtoBackend::Direct(proto::DirectLink { relay_uid })) => Some(Backend::Direct { relay_uid }),
         Some(ProtoBackend::Uds(proto::UdsCarrier { file })) => {
             let describe = |_| format!("socket file {file:?} must be a file name, not a path");
             let file = diagnostics.check(PhaseReason::BadSocket, SocketFile::new(&file).map_err(describe))?;

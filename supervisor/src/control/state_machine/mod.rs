@@ -392,11 +392,11 @@ impl EndpointStateMachine {
 
     /// Suspends the endpoint after its guest is lost.
     ///
-    /// A CID may soon be reused by another guest, so only a newer generation can serve again. A hybrid socket is in the
+    /// A CID may soon be reused by another guest, so only a newer generation can serve again. A Unix socket is in the
     /// pod's own directory, so a connection on it that presents the boot token is from the same guest.
     fn on_guest_lost(&mut self, now: &Conditions) {
         self.actions.extend([Action::CancelPending, Action::Stage(EndpointStage::Waiting)]);
-        if matches!(self.backend, Backend::Hybrid { .. }) {
+        if matches!(self.backend, Backend::Hybrid { .. } | Backend::Direct { .. }) {
             self.state = LifecycleState::Suspended(Some(now.time + MIN_SUSPEND_TIME));
             self.actions.push(Action::AwaitGuest(true));
             let message = "guest lost; waiting for its relay to reconnect or for a newer generation";

@@ -79,7 +79,7 @@ impl Entries {
         let is_other = |pod: &&PodUid| **pod != spec.pod_uid;
         let cid = match &spec.guest.backend {
             Backend::Vsock { cid } => self.cids.get(cid),
-            Backend::Hybrid { .. } | Backend::Uds { .. } => None,
+            Backend::Hybrid { .. } | Backend::Direct { .. } | Backend::Uds { .. } => None,
         };
 
         let owners = spec.ips().filter_map(|ip| self.ips.get(&ip)).chain(cid);

@@ -8,7 +8,6 @@ mod unescape;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD};
-use http::HeaderMap;
 use memchr::memmem;
 use nova_engine::data::CredentialForm;
 use zeroize::Zeroizing;
@@ -16,6 +15,7 @@ use zeroize::Zeroizing;
 pub use self::search::{EchoError, EchoScanner};
 use self::unescape::Unescaped;
 use super::Credential;
+use crate::protocol::message::Headers;
 
 /// Shorter secrets are not searched for, because they would match by chance.
 const MIN_SECRET_LEN: usize = 8;
@@ -96,8 +96,8 @@ impl Secret {
         self
     }
 
-    pub(crate) fn appears_in_headers(&self, headers: &HeaderMap) -> bool {
-        headers.values().any(|value| self.appears_in(value.as_bytes()))
+    pub(crate) fn appears_in_headers(&self, headers: &impl Headers) -> bool {
+        headers.fields().any(|(_, value)| self.appears_in(value))
     }
 
     /// Returns whether `text` contains the secret, literally or escaped.

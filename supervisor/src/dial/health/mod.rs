@@ -34,7 +34,7 @@ async fn check(links: &AppConnector, spec: &EndpointSpec, port: &Port) -> Result
     let host = match spec.guest.backend {
         // The conventional host name for HTTP over a Unix socket.
         Backend::Uds { .. } => "localhost",
-        Backend::Vsock { .. } | Backend::Hybrid { .. } => spec.workload.id.as_str(),
+        Backend::Vsock { .. } | Backend::Hybrid { .. } | Backend::Direct { .. } => spec.workload.id.as_str(),
     };
 
     match &port.health {

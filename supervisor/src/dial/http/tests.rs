@@ -1,7 +1,9 @@
+use http::Request;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
+use crate::dial::multiplexed::ZERO_STREAMS_TIMEOUT;
 use crate::dial::{ConnectionRequirements, Pools, Selection, UpstreamProtocol};
 use crate::endpoint::table::tests::endpoint;
 
@@ -49,7 +51,8 @@ async fn times_out_early_at_zero_stream_limit() {
         app.write_all(&SETTINGS).await.unwrap();
         let (meter, timer) = &Default::default();
         let timeout = ResponseTimeout { duration: Duration::from_hours(1), meter, timer };
-        let sending = send(&mut first, grpc_request(), &ignore_interim, &timeout, false);
+        let attempt = Attempt { on_interim: &ignore_interim, timeout, was_idle: false };
+        let sending = send(&mut first, grpc_request(), &attempt);
 
         let responding = async {
             app.read_exact(&mut [0; 24]).await.unwrap();
@@ -67,7 +70,7 @@ async fn times_out_early_at_zero_stream_limit() {
         }
 
         let started = Instant::now();
-        let sent = send(&mut second, grpc_request(), &ignore_interim, &timeout, true).await;
+        let sent = send(&mut second, grpc_request(), &Attempt { was_idle: true, ..attempt }).await;
         assert!(matches!(sent, Err(SendError::Failed(Reason::UpstreamTimeout, None))));
 
         // The request's own timeout is far longer than this test's.

@@ -312,7 +312,7 @@ impl Pool {
         let mut idle = self.idle.borrow_mut();
         let fits = |peer: Option<&Peer>, since| accepts(peer, None) && now.duration_since(since) < idle_timeout;
         while let Some(upstream) = idle.pop(quota, fits) {
-            if now < upstream.expires_at() && upstream.is_usable() {
+            if now < upstream.expires_at() && upstream.is_open() {
                 return Some(upstream);
             }
         }
@@ -461,7 +461,7 @@ impl Pool {
 
         let expires_at = Instant::now() + certificate_ttl(&stream).min(self.max_age);
         if !is_http2 {
-            return HttpUpstream::new_http1(stream, self.limits, lease, ticket, expires_at).await;
+            return Ok(HttpUpstream::new_http1(stream, self.limits, lease, ticket, expires_at));
         }
 
         let shared =
@@ -523,7 +523,7 @@ impl Pool {
 
         self.idle.borrow_mut().close(now, |upstream, idle_time| {
             let is_reusable = is_live(upstream.expires_at(), upstream.peer.as_ref())
-                && upstream.is_usable()
+                && upstream.is_open()
                 && upstream.has_live_client()
                 && idle_time < idle_timeout;
             let is_surplus = idle_time >= CONTENDED_IDLE_TIMEOUT;

@@ -8,10 +8,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use http::HeaderMap;
-
 use super::{EgressPool, Pool, Sharing};
 use crate::protocol::headers::authenticates_connection;
+use crate::protocol::message::Headers;
 
 /// Below the two minutes of IIS. The client must log in again after its connection has closed.
 pub(super) const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(100);
@@ -30,7 +29,7 @@ struct Session {
 
 impl SessionPools {
     /// Returns the pool for a request with these final headers. This is `usual` until the client starts to log in.
-    pub(crate) fn select(&self, usual: Rc<Pool>, headers: &HeaderMap) -> Rc<Pool> {
+    pub(crate) fn select(&self, usual: Rc<Pool>, headers: &impl Headers) -> Rc<Pool> {
         let mut sessions = self.0.borrow_mut();
         let key = Rc::as_ptr(&usual);
         if let Some(session) = sessions.get(&key) {

@@ -43,6 +43,11 @@ impl MemoryAccount {
         Self::for_source(endpoint.for_source(source))
     }
 
+    /// Opens another account for the current task's source. See [`with_new_account`].
+    pub(crate) fn for_upstream() -> Option<Rc<Self>> {
+        current().map(|account| Self::for_source(Arc::clone(&account.source_memory)))
+    }
+
     fn for_source(source_memory: Arc<SourceMemory>) -> Rc<Self> {
         source_memory.memory.update(0, CHARGE_GRANULARITY);
         Rc::new(Self {
@@ -59,7 +64,8 @@ impl MemoryAccount {
         poll_fn(|cx| self.enter(|| Pin::new(&mut task).poll(cx))).await
     }
 
-    fn enter<T>(self: &Rc<Self>, f: impl FnOnce() -> T) -> T {
+    /// Runs `f`, charging its allocations to this account.
+    pub(crate) fn enter<T>(self: &Rc<Self>, f: impl FnOnce() -> T) -> T {
         /// Restores the previous account on drop.
         struct RestoreGuard(Option<Rc<MemoryAccount>>);
         impl Drop for RestoreGuard {
@@ -185,7 +191,7 @@ pub(crate) fn with_current_account<T>(task: impl Future<Output = T>) -> impl Fut
 /// The separate account lets it keep reading while the client connection is paused, which may be necessary to free
 /// memory.
 pub(crate) fn with_new_account<T>(task: impl Future<Output = T>) -> impl Future<Output = T> {
-    run_charged(current().map(|account| MemoryAccount::for_source(Arc::clone(&account.source_memory))), Box::pin(task))
+    run_charged(MemoryAccount::for_upstream(), Box::pin(task))
 }
 
 async fn run_charged<F: Future + Unpin>(account: Option<Rc<MemoryAccount>>, task: F) -> F::Output {

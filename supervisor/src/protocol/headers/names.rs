@@ -2,20 +2,42 @@
 
 use std::sync::OnceLock;
 
-use http::HeaderName;
-use nova_engine::method_guard::NormalizedName;
+use nova_engine::method_guard::OVERRIDE_HEADERS;
+
+/// Maps letters to lower case, and everything except letters and digits to `-`, as
+/// [`nova_engine::method_guard::NormalizedName`] does.
+const NORMALIZED: [u8; 256] = {
+    let mut table = [b'-'; 256];
+    let mut byte = 0_u8;
+    while byte < 128 {
+        if byte.is_ascii_alphanumeric() {
+            table[byte as usize] = byte.to_ascii_lowercase();
+        }
+        byte += 1;
+    }
+
+    table
+};
 
 /// Returns whether a header is hop-by-hop even if `Connection` does not list it.
-pub(super) fn is_hop_by_hop(name: &HeaderName) -> bool {
-    matches!(
-        name.as_str(),
-        "connection" | "keep-alive" | "proxy-connection" | "te" | "transfer-encoding" | "upgrade" | "http2-settings"
-    )
+pub(super) fn is_hop_by_hop(name: &[u8]) -> bool {
+    const NAMES: [&str; 7] =
+        ["connection", "keep-alive", "proxy-connection", "te", "transfer-encoding", "upgrade", "http2-settings"];
+    NAMES.iter().any(|listed| name.eq_ignore_ascii_case(listed.as_bytes()))
 }
 
-/// Returns the normalized form of `name` that is used for matching.
-pub(super) fn normalize(name: &HeaderName) -> NormalizedName<'_> {
-    NormalizedName::new(name.as_str())
+/// Returns whether two names are spellings of the same one.
+pub(super) fn is_equivalent(name: &[u8], other: &str) -> bool {
+    name.len() == other.len() && has_prefix(name, other)
+}
+
+/// Returns whether `name` starts with some spelling of `prefix`.
+pub(super) fn has_prefix(name: &[u8], prefix: &str) -> bool {
+    name.len() >= prefix.len() && normalize(name).zip(normalize(prefix.as_bytes())).all(|(left, right)| left == right)
+}
+
+fn normalize(name: &[u8]) -> impl Iterator<Item = u8> {
+    name.iter().map(|byte| NORMALIZED[usize::from(*byte)])
 }
 
 /// Headers that apps trust for the caller's identity, address or original path. Only the supervisor and a port's
@@ -53,6 +75,20 @@ const IDENTITY_HEADERS: [&str; 136] = [
     "x-vercel-forwarded-for", "x-vercel-ip-*", "x-vercel-proxied-for", "x-vouch-*", "x-webauth-*", "x-webobjects-*",
 ];
 
+/// A filter for the first two characters of [`IDENTITY_HEADERS`], by the low five bits of each. It spares most standard
+/// headers the search.
+const IDENTITY_INITIALS: [u32; 32] = {
+    let mut initials = [0; 32];
+    let mut index = 0;
+    while index < IDENTITY_HEADERS.len() {
+        let entry = IDENTITY_HEADERS[index].as_bytes();
+        initials[entry[0] as usize % 32] |= 1 << (entry[1] % 32);
+        index += 1;
+    }
+
+    initials
+};
+
 /// Additional identity headers from the configuration.
 static EXTRA_IDENTITY_HEADERS: OnceLock<Vec<String>> = OnceLock::new();
 
@@ -64,23 +100,39 @@ pub fn register_identity_headers(names: &[String]) {
     let _ = EXTRA_IDENTITY_HEADERS.set(names.iter().map(|name| name.to_ascii_lowercase()).collect());
 }
 
-/// Returns whether the normalized `name` is an identity header.
-pub(super) fn is_identity(name: &str) -> bool {
+/// Returns whether `name` is some spelling of an identity header.
+pub(super) fn is_identity(name: &[u8]) -> bool {
     let matches_entry = |entry: &str| match entry.strip_suffix('*') {
-        Some(prefix) => name.starts_with(prefix),
-        None => name == entry,
+        Some(prefix) => has_prefix(name, prefix),
+        None => is_equivalent(name, entry),
     };
 
-    // The only candidate is the last entry that does not sort after `name`.
-    let end = IDENTITY_HEADERS.partition_point(|entry| entry.bytes().take_while(|byte| *byte != b'*').le(name.bytes()));
-    let candidate = end.checked_sub(1).and_then(|index| IDENTITY_HEADERS.get(index));
-    candidate.is_some_and(|entry| matches_entry(entry))
+    identity_candidate(name).is_some_and(matches_entry)
         || EXTRA_IDENTITY_HEADERS.get().is_some_and(|extra| extra.iter().any(|entry| matches_entry(entry)))
 }
 
+/// Returns the only entry of [`IDENTITY_HEADERS`] that can match: the last one that does not sort after `name`.
+fn identity_candidate(name: &[u8]) -> Option<&'static str> {
+    let mut initials = normalize(name).map(|byte| usize::from(byte % 32));
+    let first = initials.next()?;
+    let second = initials.next()?;
+    if IDENTITY_INITIALS[first] & (1 << second) == 0 {
+        return None;
+    }
+
+    let end =
+        IDENTITY_HEADERS.partition_point(|entry| entry.bytes().take_while(|byte| *byte != b'*').le(normalize(name)));
+    IDENTITY_HEADERS.get(end.checked_sub(1)?).copied()
+}
+
 /// Returns whether `name` is a `Proxy-*` header or `Proxy`, which CGI exposes as `HTTP_PROXY` (httpoxy).
-pub(super) fn is_proxy_header(name: &str) -> bool {
-    name == "proxy" || name.starts_with("proxy-")
+pub(super) fn is_proxy_header(name: &[u8]) -> bool {
+    is_equivalent(name, "proxy") || has_prefix(name, "proxy-")
+}
+
+/// Returns whether `name` is some spelling of `X-HTTP-Method-Override` or its equivalents.
+pub(super) fn is_override_header(name: &[u8]) -> bool {
+    OVERRIDE_HEADERS.iter().any(|listed| is_equivalent(name, listed))
 }
 
 #[cfg(test)]
@@ -94,6 +146,15 @@ mod tests {
             assert!(prefix(pair[0]) < prefix(pair[1]), "{pair:?}");
             assert!(!pair[0].ends_with('*') || !pair[1].starts_with(prefix(pair[0])), "{pair:?}");
         }
-        assert!(IDENTITY_HEADERS.iter().all(|entry| is_identity(prefix(entry))));
+        assert!(IDENTITY_HEADERS.iter().all(|entry| is_identity(prefix(entry).as_bytes())));
+        assert!(IDENTITY_HEADERS.iter().all(|entry| prefix(entry).len() >= 2));
+    }
+
+    #[test]
+    fn normalizes_like_engine() {
+        let name: String = ('!'..='~').collect();
+        let lower = name.to_ascii_lowercase();
+        let expected = nova_engine::method_guard::NormalizedName::new(&lower);
+        assert!(normalize(name.as_bytes()).eq(expected.bytes()));
     }
 }

@@ -1,5 +1,6 @@
 //! Tests for header sanitization.
 
+use http::HeaderMap;
 use proptest::prelude::*;
 
 use super::*;

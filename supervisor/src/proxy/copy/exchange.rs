@@ -4,38 +4,34 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Instant;
 
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::body::Body;
-use hyper::ext::ReasonPhrase;
 use nova_audit::{DetailCode, Reason, SkipAction};
 use nova_framing::{MessageLimits, RejectReason, check_response};
 
 use crate::audit::{AttemptRecord, Entry, Record, SentRecord};
-use crate::conn::body::{
-    ForwardedBody, InFlight, RequestBody, RequestBodyMeter, ResponseBody, UpstreamBody, is_bodiless,
-};
+use crate::conn::InterimResponses;
+use crate::conn::body::{ForwardedBody, InFlight, RequestBodyMeter, ResponseBody, is_bodiless};
 use crate::conn::reply::{DECISION_ID, decision_id_header};
-use crate::conn::{InterimResponses, into_raw_stream};
 use crate::credentials::Secret;
 use crate::dial::{
-    ConnectionRequirements, HttpUpstream, InterimHandler, Pool, PooledUpstream, ResponseTimeout, Selection, SendError,
-    SendMarker, send,
+    Attempt, ConnectionRequirements, HttpUpstream, HyperRequest, InterimHandler, OutboundRequest, Pool, PooledUpstream,
+    ResponseTimeout, Selection, SendError, SendMarker, UpstreamResponse, send,
 };
 use crate::endpoint::quota::UpstreamQuota;
 use crate::limits::dial_queue::Ticket;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::protocol::headers::{is_websocket_upgrade, set_websocket, strip_response_headers};
+use crate::protocol::message::{Headers, Message, ResponseParts};
 
 /// Maximum attempts for one request. Three replicas may fail at once, for example with their node.
 const MAX_ATTEMPTS: usize = 4;
-/// Reason phrase for unknown status codes received over HTTP/2, for which hyper would write a placeholder.
-const EMPTY_REASON_PHRASE: ReasonPhrase = ReasonPhrase::from_static(b"");
 
 /// A permitted request, ready to be forwarded.
-pub(crate) struct ForwardRequest {
+pub(crate) struct ForwardRequest<R = HyperRequest> {
     /// The request, rebuilt from parsed values with a canonical target and sanitized headers.
-    pub request: Box<Request<RequestBody>>,
+    pub request: R,
     pub meter: Rc<RequestBodyMeter>,
     /// The upstream connections that may carry the request.
     pub pool: Rc<Pool>,
@@ -92,12 +88,12 @@ impl Drop for PendingGuard<'_> {
 ///
 /// A request that was not processed is retried on other addresses, or once on the same one. Fails with the audit record
 /// and the reason if there is no valid response. The record notes whether any of the request was sent.
-pub(crate) async fn forward(
-    forward: ForwardRequest,
+pub(crate) async fn forward<R: OutboundRequest>(
+    forward: ForwardRequest<R>,
     mut record: Record,
     is_websocket: bool,
     open: impl AsyncFn(&Selection, Ticket, &mut Record) -> Result<Stream, Reason>,
-) -> Result<(Response<ResponseBody>, Option<Box<SwitchedUpstream>>), (AttemptRecord, Reason)> {
+) -> Result<(Message<R::ResponseHead, ResponseBody>, Option<Box<SwitchedUpstream>>), (AttemptRecord, Reason)> {
     let ForwardRequest { request, meter, pool, quota, in_flight, secret } = forward;
     in_flight.start();
     let is_head = request.method() == Method::HEAD;
@@ -118,39 +114,37 @@ pub(crate) async fn forward(
     };
 
     // After a failure or an error status, a body waiting for `100 Continue` is not sent.
-    meter.on_response(!result.as_ref().is_ok_and(|(response, _)| response.status().as_u16() < 400));
-    let (mut response, mut upstream) = match result {
+    meter.on_response(!result.as_ref().is_ok_and(|(response, _)| response.head.status().as_u16() < 400));
+    let (Message { mut head, body }, mut upstream) = match result {
         Ok(result) => result,
         Err(reason) => return Err(record_failure(record.after_attempt(was_sent), reason, &meter, &in_flight)),
     };
 
     let mut record = record.into_sent();
     let fail = |record, reason| Err(record_failure(AttemptRecord::Sent(record), reason, &meter, &in_flight));
-    if let Err(reason) = validate_response(&response, is_websocket, pool.limits(), secret.as_deref(), &mut record) {
+    if let Err(reason) = validate_response(&head, is_websocket, pool.limits(), secret.as_deref(), &mut record) {
         return fail(record, reason);
     }
 
-    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        return match into_raw_stream(hyper::upgrade::on(&mut response)).await {
-            Some(stream) => Ok((switching_protocols(response), Some(Box::new(SwitchedUpstream { stream, record })))),
+    if head.status() == StatusCode::SWITCHING_PROTOCOLS {
+        return match upstream.take_upgraded().await {
+            Some(stream) => Ok((switching_protocols(head), Some(Box::new(SwitchedUpstream { stream, record })))),
             None => fail(record, Reason::UpstreamClosed),
         };
     }
 
-    let is_bodiless = is_head || is_bodiless(response.status());
-    if is_bodiless && declares_body(response.headers()) {
+    let is_bodiless = is_head || is_bodiless(head.status());
+    if is_bodiless && declares_body(head.headers()) {
         // Some servers send the body anyway, and late, so do not share the connection with other clients.
         upstream.pin_to(&quota);
     }
 
-    let id = upstream.is_supervisor_error(response.headers()).then(|| decision_id_header(&record));
-    sanitize_response(&mut response, id);
+    let id = upstream.is_supervisor_error(head.headers()).then(|| decision_id_header(&record));
+    sanitize_response(&mut head, id);
 
-    let forwarded = |body| {
-        let upstream = PooledUpstream::new(upstream, pool);
-        ResponseBody::Forwarded(ForwardedBody::new(body, is_bodiless, meter, record, upstream, in_flight, secret))
-    };
-    Ok((response.map(forwarded), None))
+    let upstream = PooledUpstream::new(upstream, pool);
+    let body = ForwardedBody::new(body, is_bodiless, meter, record, upstream, in_flight, secret);
+    Ok((Message { head, body: ResponseBody::Forwarded(body) }, None))
 }
 
 fn record_failure(
@@ -207,15 +201,15 @@ fn interim_handler(
     }
 }
 
-async fn send_with_retries(
-    mut request: Box<Request<RequestBody>>,
+async fn send_with_retries<R: OutboundRequest>(
+    mut request: R,
     on_interim: impl InterimHandler,
     meter: &RequestBodyMeter,
     pool: &Rc<Pool>,
     quota: &Rc<UpstreamQuota>,
     pending: &mut PendingGuard<'_>,
     open: impl AsyncFn(&Selection, Ticket, &mut Record) -> Result<Stream, Reason>,
-) -> Result<(Response<UpstreamBody>, HttpUpstream), Reason> {
+) -> Result<(UpstreamResponse<R>, HttpUpstream), Reason> {
     let non_retryable = !(request.method().is_safe() && request.body().is_end_stream());
     let mut selection = Selection::default();
     let mut newer_than = None;
@@ -246,8 +240,9 @@ async fn send_with_retries(
         upstream.set_call_id(request.headers_mut(), pending.record.decision_id());
 
         let timeout =
-            &ResponseTimeout { duration: pending.in_flight.response_timeout(), meter, timer: &pending.in_flight.timer };
-        let error = match send(&mut upstream, request, &on_interim, timeout, was_idle).await {
+            ResponseTimeout { duration: pending.in_flight.response_timeout(), meter, timer: &pending.in_flight.timer };
+        let attempt = Attempt { on_interim: &on_interim, timeout, was_idle };
+        let error = match send(&mut upstream, request, &attempt).await {
             Ok(response) => return Ok((response, upstream)),
             Err(error) => error,
         };
@@ -310,7 +305,7 @@ fn with_detail(record: &mut Record, reason: Reason, detail: Option<DetailCode>) 
 }
 
 fn validate_response(
-    response: &Response<UpstreamBody>,
+    response: &impl ResponseParts,
     is_websocket: bool,
     limits: &MessageLimits,
     secret: Option<&Secret>,
@@ -324,47 +319,44 @@ fn validate_response(
         return Err(Reason::UpstreamMalformed);
     }
 
-    if response.version() == http::Version::HTTP_2
-        && let Err(rejection) = check_response(response.headers(), limits)
+    if let Some(headers) = response.unvalidated_headers()
+        && let Err(rejection) = check_response(headers, limits)
     {
         record.set_detail(rejection.detail());
         return Err(Reason::UpstreamMalformed);
     }
 
     record.set_status(response.status().as_u16());
-    let phrase = || response.extensions().get::<ReasonPhrase>().map_or(&b""[..], ReasonPhrase::as_bytes);
+    let phrase = || response.reason_phrase();
     let is_echoed = |secret: &Secret| secret.appears_in_headers(response.headers()) || secret.appears_in(phrase());
     if secret.is_some_and(is_echoed) { Err(Reason::CredentialEchoed) } else { Ok(()) }
 }
 
 /// Returns whether the headers declare a body. Some responses, such as those to HEAD, declare one without having it.
-fn declares_body(headers: &HeaderMap) -> bool {
-    let length = headers.get(header::CONTENT_LENGTH);
-    length.is_some_and(|length| length != "0") || headers.contains_key(header::TRANSFER_ENCODING)
+fn declares_body(headers: &impl Headers) -> bool {
+    let length = headers.value_of(header::CONTENT_LENGTH);
+    length.is_some_and(|length| length != b"0") || headers.has(header::TRANSFER_ENCODING)
 }
 
-fn sanitize_response(response: &mut Response<UpstreamBody>, decision_id: Option<HeaderValue>) {
+fn sanitize_response(response: &mut impl ResponseParts, decision_id: Option<HeaderValue>) {
     strip_response_headers(response.headers_mut());
-    *response.version_mut() = http::Version::HTTP_11;
+    response.set_http11();
 
     if response.status() == StatusCode::NO_CONTENT {
         // RFC 9110 section 8.6. Some clients would wait for the declared length.
-        response.headers_mut().remove(header::CONTENT_LENGTH);
+        response.headers_mut().unset(header::CONTENT_LENGTH);
     }
 
-    if response.status().canonical_reason().is_none() {
-        response.extensions_mut().get_or_insert(EMPTY_REASON_PHRASE);
-    }
     if let Some(id) = decision_id {
-        response.headers_mut().insert(DECISION_ID, id);
+        response.headers_mut().set(DECISION_ID, &id);
     }
 }
 
 /// Builds the 101 response for the client, with sanitized headers.
-fn switching_protocols(mut response: Response<UpstreamBody>) -> Response<ResponseBody> {
-    let headers = response.headers_mut();
+fn switching_protocols<H: ResponseParts>(mut head: H) -> Message<H, ResponseBody> {
+    let headers = head.headers_mut();
     strip_response_headers(headers);
-    headers.remove(header::CONTENT_LENGTH);
+    headers.unset(header::CONTENT_LENGTH);
     set_websocket(headers);
-    response.map(|_| ResponseBody::Text(Full::default()))
+    Message { head, body: ResponseBody::Text(Full::default()) }
 }

@@ -17,6 +17,7 @@ use crate::audit::Record;
 use crate::authz::Permit;
 use crate::conn::body::{BufferBodyError, RequestBody};
 use crate::credentials::{BodyAction, Injection, InjectionError, Secret, find_in_head};
+use crate::protocol::message::RequestParts;
 use crate::proxy::copy::ForwardRequest;
 
 const PLACEHOLDER_MESSAGE: &str = "the request has a secret's placeholder that is not replaced for this host, or not \
@@ -38,8 +39,8 @@ pub(super) fn inject(
     record: &mut Record,
 ) -> Result<(RequestBody, BodyAction), Reason> {
     let Some(injection) = injection_for(permit) else {
-        let Some(name) = find_in_head(head) else { return Ok((body, BodyAction::Pass)) };
-        return Err(reject_placeholder(permit, &name, refusal, record));
+        require_no_placeholder(permit, head, refusal, record)?;
+        return Ok((body, BodyAction::Pass));
     };
 
     if permit.credentials().first().is_some_and(|granted| granted.is_used_by(head)) {
@@ -54,6 +55,17 @@ pub(super) fn inject(
         body_action => Ok((body, body_action)),
     });
     injected.map_err(|error| reject(error, record))
+}
+
+/// Fails if a request whose permit grants no credential has a placeholder.
+pub(super) fn require_no_placeholder(
+    permit: &Permit,
+    head: &impl RequestParts,
+    refusal: Option<&Refusal>,
+    record: &mut Record,
+) -> Result<(), Reason> {
+    let Some(name) = find_in_head(head) else { return Ok(()) };
+    Err(reject_placeholder(permit, &name, refusal, record))
 }
 
 /// Buffers the body if necessary, then substitutes its placeholders or signs it.

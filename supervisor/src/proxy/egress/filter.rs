@@ -22,10 +22,18 @@ pub(super) enum Refusal {
     AppCredential(CredentialLocation),
 }
 
+/// Returns whether the rule that has granted `permit` has any filter.
+pub(super) fn applies_to(permit: &Permit) -> bool {
+    denies_get_body(permit) || !permit.app_credentials().is_allow()
+}
+
 /// Checks a request against the filters of the rule that has granted `permit`.
 pub(super) fn check(data: &NodeData, permit: &Permit, head: &Parts, body: &InboundBody) -> Result<(), Refusal> {
-    let denies_get_body = matches!(permit.target(), Some(EgressTarget::External { deny_get_body: true, .. }));
-    if denies_get_body && matches!(head.method, Method::GET | Method::HEAD) && !body.is_end_stream() {
+    if !applies_to(permit) {
+        return Ok(());
+    }
+
+    if denies_get_body(permit) && matches!(head.method, Method::GET | Method::HEAD) && !body.is_end_stream() {
         return Err(Refusal::GetBody);
     }
 
@@ -82,6 +90,10 @@ impl Refusal {
         }
         record.set_fault(format!("the request has the app's own credential in {location}; {APP_CREDENTIAL_REMEDY}"));
     }
+}
+
+fn denies_get_body(permit: &Permit) -> bool {
+    matches!(permit.target(), Some(EgressTarget::External { deny_get_body: true, .. }))
 }
 
 fn credential_filter<'a>(permit: &'a Permit, declared: &'a [&'a CredentialForm]) -> CredentialFilter<'a> {

@@ -344,7 +344,7 @@ impl GuestConnection {
 
     /// Waits for the endpoint's audit log budget. Await this before deciding a request or tunnel.
     async fn wait_for_audit_budget(&self) {
-        self.egress.audit.throttle(&self.spec, None).await;
+        self.egress.audit.throttle(&self.spec, None, "").await;
     }
 
     /// Opens an audit record for a request or tunnel on this connection.

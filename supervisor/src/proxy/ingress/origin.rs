@@ -2,12 +2,13 @@
 
 use std::net::IpAddr;
 
-use http::{HeaderMap, HeaderName, HeaderValue, header};
+use http::{HeaderName, HeaderValue, header};
 use nova_model::{ProxyPeer, TrustedProxy};
 use nova_proto::ids::SpiffeId;
 
 use crate::conn::Caller;
 use crate::protocol::headers::XFF;
+use crate::protocol::message::Headers;
 
 const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
@@ -57,12 +58,14 @@ impl ForwardedHeaders {
     /// Appends the peer's address after any values from a trusted proxy.
     ///
     /// Untrusted headers must already have been stripped.
-    pub(super) fn apply(&self, headers: &mut HeaderMap) {
-        append_to_list(headers, &XFF, &self.address);
+    pub(super) fn apply(&self, headers: &mut impl Headers) {
+        append_to_list(headers, XFF, &self.address);
         // Keep a trusted proxy's value, which describes the original client.
-        headers.entry(X_FORWARDED_PROTO).or_insert_with(|| self.scheme.clone());
-        if headers.contains_key(header::FORWARDED) {
-            append_to_list(headers, &header::FORWARDED, &self.element);
+        if !headers.has(X_FORWARDED_PROTO) {
+            headers.set(X_FORWARDED_PROTO, &self.scheme);
+        }
+        if headers.has(header::FORWARDED) {
+            append_to_list(headers, header::FORWARDED, &self.element);
         }
     }
 }
@@ -80,27 +83,26 @@ fn is_workload(id: &SpiffeId) -> bool {
 }
 
 /// Appends `last` to a list-valued header, merging repeated fields into one.
-fn append_to_list(headers: &mut HeaderMap, name: &HeaderName, last: &HeaderValue) {
-    let mut existing = headers.get_all(name).iter().filter(|value| !value.is_empty()).peekable();
-    if existing.peek().is_none() {
-        headers.insert(name, last.clone());
-        return;
-    }
-
+fn append_to_list(headers: &mut impl Headers, name: HeaderName, last: &HeaderValue) {
     let mut joined = Vec::new();
-    for value in existing {
-        joined.extend_from_slice(value.as_bytes());
+    for value in headers.values_of(name.clone()).filter(|value| !value.is_empty()) {
+        joined.extend_from_slice(value);
         joined.extend_from_slice(b", ");
     }
 
-    joined.extend_from_slice(last.as_bytes());
+    if joined.is_empty() {
+        return headers.set(name, last);
+    }
 
     // Concatenating valid header values cannot produce an invalid one.
-    headers.insert(name, HeaderValue::from_bytes(&joined).unwrap_or(last.clone()));
+    joined.extend_from_slice(last.as_bytes());
+    headers.set(name, HeaderValue::from_bytes(&joined).as_ref().unwrap_or(last));
 }
 
 #[cfg(test)]
 mod tests {
+    use http::HeaderMap;
+
     use super::*;
     use crate::protocol::headers::strip_request_headers_except;
 

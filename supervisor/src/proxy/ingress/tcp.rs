@@ -69,7 +69,7 @@ async fn open(
     port: &OpenPort,
     connect_permit: &Permit,
 ) -> Result<(Permit, CloseWatcher, (GuestStream, LinkPermit)), Reason> {
-    ingress.audit.throttle(&conn.spec, conn.caller.addr).await;
+    ingress.audit.throttle(&conn.spec, conn.caller.addr, "").await;
     let permit = ingress.decider.decide(connect_permit.input().opaque(), &mut conn.record)?;
     conn.record.mark_served();
     let close_watcher = ingress.close_watcher(conn, port, connect_permit);

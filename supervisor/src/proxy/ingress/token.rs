@@ -15,7 +15,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use http::{HeaderMap, HeaderValue, header};
+use http::header;
 use nova_audit::Reason;
 use nova_engine::input::Input;
 use nova_engine::reference::port_tables;
@@ -25,6 +25,7 @@ use crate::audit::Record;
 use crate::authz::Permit;
 use crate::endpoint::EndpointSpec;
 use crate::jwt::{TokenError, TokenIssuers, VerifiedToken};
+use crate::protocol::message::Headers;
 
 const BEARER_SCHEME: &str = "bearer";
 
@@ -58,7 +59,7 @@ impl BearerAuth {
     pub(super) fn decide(
         &self,
         ingress: &Ingress,
-        headers: &HeaderMap,
+        headers: &impl Headers,
         input: Input,
         record: &mut Record,
     ) -> Result<Permit, Reason> {
@@ -87,9 +88,9 @@ impl BearerAuth {
     }
 
     /// Removes `Authorization` if the port is configured to hide it from the app.
-    pub(super) fn strip_token(&self, headers: &mut HeaderMap) {
+    pub(super) fn strip_token(&self, headers: &mut impl Headers) {
         if self.strip {
-            headers.remove(header::AUTHORIZATION);
+            headers.unset(header::AUTHORIZATION);
         }
     }
 
@@ -116,18 +117,18 @@ impl BearerAuth {
 ///
 /// Other schemes are ignored, since the app may handle them. But if the word `bearer` appears anywhere that an app
 /// might parse as a token, the field must be exactly one well-formed token or the request is rejected.
-fn extract_bearer_token(headers: &HeaderMap) -> Result<Option<&str>, TokenError> {
-    let mut fields = headers.get_all(header::AUTHORIZATION).iter();
+fn extract_bearer_token(headers: &impl Headers) -> Result<Option<&str>, TokenError> {
+    let mut fields = headers.values_of(header::AUTHORIZATION);
     let Some(field) = fields.next() else { return Ok(None) };
 
     if fields.next().is_some() {
         return Err(TokenError::Repeated);
     }
-    if !mentions_bearer(field.as_bytes()) {
+    if !mentions_bearer(field) {
         return Ok(None);
     }
 
-    let text = HeaderValue::to_str(field).map_err(|_| TokenError::Malformed)?;
+    let text = str::from_utf8(field).map_err(|_| TokenError::Malformed)?;
     let (scheme, token) = text.split_once(' ').ok_or(TokenError::Malformed)?;
     let token = token.trim_start_matches(' ');
 
@@ -183,11 +184,13 @@ fn digest(token: &str) -> [u8; 32] {
 
 #[cfg(test)]
 mod tests {
+    use http::{HeaderMap, HeaderValue};
+
     use super::*;
 
     fn extract(fields: &[&[u8]]) -> Result<Option<String>, TokenError> {
         let value = |field: &&[u8]| (header::AUTHORIZATION, HeaderValue::from_bytes(field).unwrap());
-        let headers = fields.iter().map(value).collect();
+        let headers: HeaderMap = fields.iter().map(value).collect();
         extract_bearer_token(&headers).map(|token| token.map(str::to_owned))
     }
 

@@ -1,9 +1,12 @@
-//! The HTTP/1.1 server: hyper, behind the framing validator.
+//! The HTTP/1 server, behind the framing validator.
+//!
+//! A connection starts on the [direct path](super::direct). hyper takes over at the first request that needs it, and
+//! keeps the connection until that has been idle for [`RELEASE_DELAY`].
 
 use std::future::poll_fn;
-use std::ops::ControlFlow;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
+use std::sync::LazyLock;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -14,24 +17,60 @@ use hyper::service::service_fn;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use nova_audit::Reason;
-use nova_framing::InsertQueue;
+use nova_framing::direct::Connection;
 use nova_framing::io::ValidatedIo;
+use nova_framing::{InsertQueue, ValidatorHandle};
 use tokio::time::Instant;
 
+use super::direct::{DirectServer, Exit};
 use super::graceful::{GracefulShutdown, until_idle};
 use super::unserved::UnservedGuard;
-use super::{CallState, NoResponseError, PrepareError, ProxySide, ServeOutcome, forward, mcp, still_allows, upgrade};
+use super::{
+    CallState, NoResponseError, PrepareError, ProxySide, ServeOutcome, forward, is_last_response, mcp, prepare_hyper,
+    still_allows, upgrade,
+};
 use crate::cause::log_cause;
 use crate::conn::body::{InboundBody, ResponseBody};
+use crate::conn::direct::{DirectConnection, Http1Io};
 use crate::conn::reply::raw_framing_error_response;
 use crate::conn::{CloseWatcher, ConnectionEvent};
 use crate::net::stream::PrefixedStream;
 use crate::protocol::headers::wants_trailers;
 
-/// How long a connection is idle before hyper is dropped, which frees at least 16 KiB of buffers.
+/// How long a connection is idle before its buffers are freed.
 const RELEASE_DELAY: Duration = Duration::from_secs(1);
 
-type ClientIo = Box<ValidatedIo<PrefixedStream>>;
+/// `NOVA_DIRECT_HTTP1=off` leaves every request to hyper, so that the two paths can be compared.
+static IS_DIRECT_ENABLED: LazyLock<bool> =
+    LazyLock::new(|| std::env::var_os("NOVA_DIRECT_HTTP1").is_none_or(|value| value != "off"));
+
+/// The state of a connection that outlasts the path that is serving it.
+struct Http1Server<'a, S> {
+    side: &'a S,
+    call: &'a CallState,
+    validator: ValidatorHandle,
+    close_watcher: &'a mut CloseWatcher,
+    /// Set once the connection is to close after the current exchange.
+    graceful_reason: Option<Reason>,
+    shutdown: Option<GracefulShutdown>,
+}
+
+/// The reason why a path has stopped serving a connection.
+enum Turn {
+    Idle(Http1Io),
+    NeedsHyper(Http1Io),
+    Closed(Reason),
+}
+
+/// The reason why [`Http1Server::drive`] has returned.
+enum Interrupt<T> {
+    Finished(T),
+    /// The connection must close once the current exchange is complete.
+    Shutdown,
+    /// The connection has been idle for [`RELEASE_DELAY`].
+    Idle,
+    Abort(Reason),
+}
 
 /// Serves an HTTP/1 connection.
 pub(crate) async fn serve(
@@ -39,22 +78,16 @@ pub(crate) async fn serve(
     stream: PrefixedStream,
     close_watcher: &mut CloseWatcher,
 ) -> ServeOutcome {
-    let mut io = Box::new(
+    let io = Box::new(
         ValidatedIo::server(stream, side.limits().request_head)
             .with_close_delimited_hook(PrefixedStream::set_reset_on_drop)
             .with_rejection_responder(raw_framing_error_response),
     );
 
     let call = CallState::new(side, Some(io.handle()));
-    let close_reason = loop {
-        io = match Box::pin(serve_requests(side, &call, io, close_watcher)).await {
-            ControlFlow::Continue(io) => io,
-            ControlFlow::Break(reason) => break reason,
-        };
-        if !wait_for_activity(side, &call, &mut io, close_watcher).await {
-            break Reason::Reset;
-        }
-    };
+    let validator = io.handle();
+    let mut server = Http1Server { side, call: &call, validator, close_watcher, graceful_reason: None, shutdown: None };
+    let close_reason = server.run(io).await;
 
     let close_reason = match call.pending_upgrade.take() {
         None => {
@@ -73,104 +106,173 @@ pub(crate) async fn serve(
     ServeOutcome { reason: close_reason, violation: call.unrecorded_violation() }
 }
 
-/// Runs hyper until the connection closes, or returns the stream once it has been idle for [`RELEASE_DELAY`].
-async fn serve_requests(
-    side: &impl ProxySide,
-    call: &CallState,
-    io: ClientIo,
-    close_watcher: &mut CloseWatcher,
-) -> ControlFlow<Reason, ClientIo> {
-    let validator = io.handle();
-    let inserts = io.inserts();
+impl<S: ProxySide> Http1Server<'_, S> {
+    /// Serves requests, and returns the close reason.
+    async fn run(&mut self, mut io: Http1Io) -> Reason {
+        self.prefer_direct(&mut io);
 
-    // The guard is created outside the future because hyper may drop the future unpolled if it reads EOF right after
-    // the request.
-    let service = service_fn(|request: Request<Incoming>| {
-        let pending = UnservedGuard::new(side, call, request.method());
-        // Boxed, or hyper would move the future and keep its memory between requests.
-        Box::pin(handle_request(side, call, request.map(InboundBody::from), pending, &inserts))
-    });
+        loop {
+            // Boxed, so that an idle connection holds the state of neither path.
+            let turn = match Connection::new(io).map(DirectConnection::to_client) {
+                Ok(client) => Box::pin(self.run_direct(client)).await,
+                Err(io) => Box::pin(self.run_hyper(io)).await,
+            };
 
-    let mut connection = http1::Builder::new()
-        .timer(call.in_flight.timer.clone())
-        .header_read_timeout(side.limits().idle_timeout)
-        .max_buf_size(side.limits().request_head.buffer_bytes())
-        // Some clients treat the case of a name as data, such as the keys of S3 metadata.
-        .preserve_header_case(true)
-        .keep_alive(!side.accepted_during_drain())
-        .serve_connection(TokioIo::new(*io), service)
-        .with_upgrades();
-
-    let mut last_write = (validator.write_count(), Instant::now());
-    let mut release = poll_fn(|cx| {
-        if !validator.is_idle() {
-            return Poll::Pending;
-        }
-        if last_write.0 != validator.write_count() {
-            last_write = (validator.write_count(), Instant::now());
-        }
-        call.in_flight.timer.poll_until(last_write.1 + RELEASE_DELAY, cx)
-    });
-
-    let mut graceful_reason = None;
-    let mut shutdown = None;
-    let set_busy = close_watcher.activity();
-    let (close_reason, abort_reason) = loop {
-        let reason = tokio::select! {
-            biased;
-            event = close_watcher.next() => match event {
-                ConnectionEvent::Draining if side.accepted_during_drain() => continue,
-                // The next response is the last and carries `Connection: close`.
-                ConnectionEvent::Draining => {
-                    call.close_after_response();
-                    shutdown = Some(GracefulShutdown::start(side.endpoint()));
-                    continue;
+            io = match turn {
+                Turn::Closed(reason) => return reason,
+                Turn::NeedsHyper(io) => io,
+                Turn::Idle(mut io) => {
+                    self.prefer_direct(&mut io);
+                    if !wait_for_activity(self.side, self.call, &mut io, self.close_watcher).await {
+                        return Reason::Reset;
+                    }
+                    io
                 }
-                ConnectionEvent::Shutdown(reason) => reason,
-                ConnectionEvent::LifetimeExpired => Reason::MaxLifetime,
-                ConnectionEvent::Abort(reason) => break (reason, reason),
-                ConnectionEvent::Closed => break (Reason::Draining, Reason::Draining),
-                ConnectionEvent::PolicyChanged if side.is_still_allowed() && still_allows(side, call) => continue,
-                ConnectionEvent::PolicyChanged => break (Reason::PolicyRevoked, Reason::PolicyRevoked),
-            },
-            // An exchange still open after a clean close was abandoned by the client, so it is not attributed to
-            // `graceful_reason`.
-            result = poll_fn(|cx| {
-                let result = Pin::new(&mut connection).poll(cx);
-                set_busy(call.in_flight.is_active());
-                result
-            }) => {
-                let Err(error) = result else { break (graceful_reason.unwrap_or(Reason::Done), Reason::Done) };
-                log_cause!(&error, "HTTP/1 client connection failed");
-                break (Reason::Reset, Reason::Reset);
+            };
+        }
+    }
+
+    fn prefer_direct(&self, io: &mut Http1Io) {
+        if *IS_DIRECT_ENABLED && self.side.may_forward_directly() {
+            io.start_index();
+        }
+    }
+
+    async fn run_direct(&mut self, client: Rc<DirectConnection>) -> Turn {
+        let server = DirectServer::new(self.side, self.call, &client);
+        let mut serving = pin!(server.serve());
+
+        let turn = loop {
+            match self.drive(serving.as_mut()).await {
+                Interrupt::Shutdown => server.graceful_shutdown(),
+                Interrupt::Idle => break client.take_io().map(Turn::Idle),
+                Interrupt::Finished(Exit::NeedsHyper) => break client.take_io().map(Turn::NeedsHyper),
+                Interrupt::Finished(Exit::Closed) => return self.finish(),
+                Interrupt::Abort(reason) => return self.abort(reason),
             }
-            // Polled after `connection`, so that a request that has just arrived is picked up first.
-            () = &mut release, if graceful_reason.is_none() && shutdown.is_none() => {
-                let Some(parts) = connection.into_parts() else { return ControlFlow::Break(Reason::Done) };
-                let mut io = Box::new(parts.io.into_inner());
-                io.unread(&parts.read_buf);
-                return ControlFlow::Continue(io);
+        };
+        turn.unwrap_or(Turn::Closed(Reason::Reset))
+    }
+
+    async fn run_hyper(&mut self, io: Http1Io) -> Turn {
+        let side = self.side;
+        let call = self.call;
+        let inserts = io.inserts();
+
+        // The guard is created outside the future because hyper may drop the future unpolled if it reads EOF right after
+        // the request.
+        let service = service_fn(|request: Request<Incoming>| {
+            let pending = UnservedGuard::new(side, call, request.method());
+            // Boxed, or hyper would move the future and keep its memory between requests.
+            Box::pin(handle_request(side, call, request.map(InboundBody::from), pending, &inserts))
+        });
+
+        let mut connection = http1::Builder::new()
+            .timer(call.in_flight.timer.clone())
+            .header_read_timeout(side.limits().idle_timeout)
+            .max_buf_size(side.limits().request_head.buffer_bytes())
+            // Some clients treat the case of a name as data, such as the keys of S3 metadata.
+            .preserve_header_case(true)
+            .keep_alive(!side.accepted_during_drain() && self.graceful_reason.is_none())
+            .serve_connection(TokioIo::new(*io), service)
+            .with_upgrades();
+
+        loop {
+            match self.drive(Pin::new(&mut connection)).await {
+                Interrupt::Shutdown => Pin::new(&mut connection).graceful_shutdown(),
+                Interrupt::Idle => break,
+                Interrupt::Finished(()) => return self.finish(),
+                Interrupt::Abort(reason) => return self.abort(reason),
             }
-            () = until_idle(&mut shutdown, &call.in_flight) => {
-                shutdown = None;
-                graceful_reason.unwrap_or(Reason::Done)
+        }
+
+        let Some(parts) = connection.into_parts() else { return Turn::Closed(Reason::Done) };
+        let mut io = Box::new(parts.io.into_inner());
+        io.unread(&parts.read_buf);
+        Turn::Idle(io)
+    }
+
+    /// Polls `connection` until it finishes, or an event requires its path to act.
+    async fn drive<T, E: std::error::Error + 'static>(
+        &mut self,
+        mut connection: Pin<&mut impl Future<Output = Result<T, E>>>,
+    ) -> Interrupt<T> {
+        let side = self.side;
+        let call = self.call;
+        let validator = &self.validator;
+        let release_delay = RELEASE_DELAY.min(side.limits().idle_timeout);
+
+        let mut last_write = (validator.write_count(), Instant::now());
+        let mut release = poll_fn(|cx| {
+            if !validator.is_idle() {
+                return Poll::Pending;
+            }
+            if last_write.0 != validator.write_count() {
+                last_write = (validator.write_count(), Instant::now());
+            }
+            call.in_flight.timer.poll_until(last_write.1 + release_delay, cx)
+        });
+
+        let set_busy = self.close_watcher.activity();
+        let reason = loop {
+            tokio::select! {
+                biased;
+                event = self.close_watcher.next() => match event {
+                    ConnectionEvent::Draining if side.accepted_during_drain() => {}
+                    // The next response is the last and carries `Connection: close`.
+                    ConnectionEvent::Draining => {
+                        call.close_after_response();
+                        self.shutdown = Some(GracefulShutdown::start(side.endpoint()));
+                    }
+                    ConnectionEvent::Shutdown(reason) => break reason,
+                    ConnectionEvent::LifetimeExpired => break Reason::MaxLifetime,
+                    ConnectionEvent::Abort(reason) => return Interrupt::Abort(reason),
+                    ConnectionEvent::Closed => return Interrupt::Abort(Reason::Draining),
+                    ConnectionEvent::PolicyChanged if side.is_still_allowed() && still_allows(side, call) => {}
+                    ConnectionEvent::PolicyChanged => return Interrupt::Abort(Reason::PolicyRevoked),
+                },
+                result = poll_fn(|cx| {
+                    let result = connection.as_mut().poll(cx);
+                    set_busy(call.in_flight.is_active());
+                    result
+                }) => {
+                    let result = result.inspect_err(|error| log_cause!(error, "HTTP/1 client connection failed"));
+                    return result.map_or(Interrupt::Abort(Reason::Reset), Interrupt::Finished);
+                }
+                // Polled after `connection`, so that a request that has just arrived is picked up first.
+                () = &mut release, if self.graceful_reason.is_none() && self.shutdown.is_none() => {
+                    return Interrupt::Idle;
+                }
+                () = until_idle(&mut self.shutdown, &call.in_flight) => {
+                    self.shutdown = None;
+                    break self.graceful_reason.unwrap_or(Reason::Done);
+                }
             }
         };
 
-        graceful_reason = Some(reason);
-        Pin::new(&mut connection).graceful_shutdown();
-    };
+        self.graceful_reason = Some(reason);
+        Interrupt::Shutdown
+    }
 
-    // Must precede dropping the bodies, whose audit records include the abort reason.
-    call.in_flight.abort(abort_reason);
-    ControlFlow::Break(close_reason)
+    /// Ends a connection that has closed cleanly. An exchange that is still open was abandoned by the client, so it is
+    /// not attributed to `graceful_reason`.
+    fn finish(&self) -> Turn {
+        self.call.in_flight.abort(Reason::Done);
+        Turn::Closed(self.graceful_reason.unwrap_or(Reason::Done))
+    }
+
+    /// Must precede dropping the bodies, whose audit records include the abort reason.
+    fn abort(&self, reason: Reason) -> Turn {
+        self.call.in_flight.abort(reason);
+        Turn::Closed(reason)
+    }
 }
 
-/// Waits until an idle connection has input or an event for hyper to handle. Returns `false` on the idle timeout.
+/// Waits until an idle connection has input or an event to handle. Returns `false` on the idle timeout.
 async fn wait_for_activity(
     side: &impl ProxySide,
     call: &CallState,
-    io: &mut ClientIo,
+    io: &mut Http1Io,
     close_watcher: &mut CloseWatcher,
 ) -> bool {
     let deadline = Instant::now() + side.limits().idle_timeout.saturating_sub(RELEASE_DELAY);
@@ -195,7 +297,7 @@ pub(super) async fn handle_request<S: ProxySide>(
     pending: UnservedGuard<'_, S>,
     inserts: &InsertQueue,
 ) -> Result<Response<ResponseBody>, NoResponseError> {
-    side.audit().throttle(side.spec(), side.client_addr()).await;
+    side.audit().throttle(side.spec(), side.client_addr(), request.uri().path()).await;
     pending.disarm();
 
     if request.method() == Method::CONNECT
@@ -211,8 +313,9 @@ pub(super) async fn handle_request<S: ProxySide>(
         call.set_client_upgrade(on_upgrade);
     }
 
-    let prepared = match side.prepare(request, call) {
+    let prepared = match prepare_hyper(side, request, call) {
         Ok(prepared) => Ok(prepared),
+        Err(PrepareError::NeedsHyper) => return Err(NoResponseError),
         Err(PrepareError::Denied(denial)) => Err(denial),
         Err(PrepareError::Deferred(deferred)) => Box::pin(mcp::resume(side, *deferred, call)).await?,
     };
@@ -231,11 +334,8 @@ pub(super) async fn handle_request<S: ProxySide>(
             });
 
             let response = response.await?;
-            // hyper cannot read another request if the upstream responds without consuming this request's body.
-            let is_error = !response.status().is_success() && matches!(response.body(), ResponseBody::Forwarded(_));
-
-            // When connections are queued for admission, do not hold a reservation while idle.
-            (response, is_error && !meter.is_done() || side.endpoint().is_crowded(side.flow()))
+            let is_last = is_last_response(side, response.status(), response.body(), &meter);
+            (response, is_last)
         }
         Err(denial) => {
             side.audit().throttle_denial(&side.spec().pod_uid).await;

@@ -1,6 +1,6 @@
 //! Request head validation and rewriting, shared by ingress and egress.
 
-use http::{HeaderValue, Method, Uri, Version, header, request};
+use http::{HeaderValue, Method, Uri, Version, header};
 use nova_audit::Reason;
 use nova_engine::input::{Input, McpMessage};
 use nova_engine::method_guard;
@@ -12,20 +12,19 @@ use crate::conn::HttpLimits;
 use crate::conn::body::{BodyRules, InboundBody};
 use crate::dial::UpstreamProtocol;
 use crate::protocol::headers;
+use crate::protocol::message::{Headers, RequestParts};
 
 /// Applies to an HTTP/2 request the checks that the validator applies to HTTP/1 on the wire.
 ///
 /// # Errors
 /// Returns [`Reason::Malformed`] and writes the violated rule to the record's detail.
 pub(crate) fn check_fields(
-    head: &request::Parts,
+    head: &impl RequestParts,
     body: &InboundBody,
     limits: &MessageLimits,
     record: &mut Record,
 ) -> Result<(), Reason> {
-    if !matches!(body, InboundBody::Http2(_)) {
-        return Ok(());
-    }
+    let (InboundBody::Http2(_), Some(head)) = (body, head.as_hyper()) else { return Ok(()) };
     nova_framing::check_request(head, limits).map_err(|rejection| {
         record.set_detail(rejection.detail());
         record.set_fault(RejectionDiagnostic::for_fields(rejection, head, limits).text);
@@ -37,10 +36,10 @@ pub(crate) fn check_fields(
 ///
 /// # Errors
 /// Returns [`Reason::Malformed`] if the override is ambiguous or invalid.
-pub(crate) fn method_override(head: &request::Parts, record: &mut Record) -> Result<Option<&'static str>, Reason> {
-    let values = headers::method_overrides(&head.headers);
-    let query = head.uri.query().unwrap_or_default();
-    method_guard::method_override(head.method.as_str(), values, query).map_err(|error| {
+pub(crate) fn method_override(head: &impl RequestParts, record: &mut Record) -> Result<Option<&'static str>, Reason> {
+    let values = headers::method_overrides(head.headers());
+    let query = head.uri().query().unwrap_or_default();
+    method_guard::method_override(head.method().as_str(), values, query).map_err(|error| {
         record.set_fault(error.to_string());
         Reason::Malformed
     })
@@ -49,13 +48,13 @@ pub(crate) fn method_override(head: &request::Parts, record: &mut Record) -> Res
 /// Builds the policy input for a request by extending the connection's input with the fields that rules match on.
 pub(crate) fn request_input(
     connect: &Input,
-    head: &request::Parts,
+    head: &impl RequestParts,
     method_override: Option<&str>,
     path: &CanonicalPath,
     is_upgrade: bool,
 ) -> Input {
-    let mut input = connect.request(head.method.as_str(), path).with_method_override(method_override);
-    if let Some(message) = head.extensions.get::<McpMessage>() {
+    let mut input = connect.request(head.method().as_str(), path).with_method_override(method_override);
+    if let Some(message) = head.as_hyper().and_then(|head| head.extensions.get::<McpMessage>()) {
         input = input.with_mcp(message);
     }
 
@@ -74,8 +73,8 @@ pub(crate) fn body_rules(limits: &HttpLimits, body: &InboundBody, upstream: Upst
 /// Returns whether the request is a WebSocket handshake (RFC 6455, section 4.1).
 ///
 /// Other `Upgrade` values are ignored, as RFC 9110, section 7.8 permits. Some clients offer h2c on every request.
-pub(crate) fn is_websocket_upgrade(head: &request::Parts) -> bool {
-    head.version == Version::HTTP_11 && head.method == Method::GET && headers::is_websocket_upgrade(&head.headers)
+pub(crate) fn is_websocket_upgrade(head: &impl RequestParts) -> bool {
+    head.version() == Version::HTTP_11 && head.method() == Method::GET && headers::is_websocket_upgrade(head.headers())
 }
 
 /// Returns whether an absolute target's scheme implies TLS, or `None` if the scheme is unsupported.
@@ -94,17 +93,22 @@ pub(crate) fn scheme_uses_tls(uri: &Uri, is_websocket: bool) -> Option<bool> {
 /// # Errors
 /// Returns [`Reason::BadPath`] if the path is not a valid URI.
 pub(crate) fn rewrite_target(
-    head: &mut request::Parts,
-    authority: HeaderValue,
+    head: &mut impl RequestParts,
+    authority: &HeaderValue,
     path: &CanonicalPath,
 ) -> Result<(), Reason> {
-    head.headers.insert(header::HOST, authority);
-    head.uri = match head.uri.path_and_query() {
-        // `as_str` also returns "/" for an empty path.
-        Some(target) if target.as_str() == path.path_and_query() && target.as_str() != "/" => target.clone().into(),
-        _ => Uri::try_from(&*escape_target(path.path_and_query())).map_err(|_| Reason::BadPath)?,
-    };
+    head.headers_mut().set(header::HOST, authority);
+    if let Some(head) = head.as_hyper_mut() {
+        head.version = Version::HTTP_11;
+    }
 
-    head.version = Version::HTTP_11;
+    let uri = head.uri_mut();
+    match uri.path_and_query().filter(|target| target.as_str() == path.path_and_query()) {
+        Some(_) if uri.authority().is_none() && uri.scheme().is_none() => {}
+        // `as_str` also returns "/" for an empty path.
+        Some(target) if target.as_str() != "/" => *uri = target.clone().into(),
+        _ => *uri = Uri::try_from(&*escape_target(path.path_and_query())).map_err(|_| Reason::BadPath)?,
+    }
+
     Ok(())
 }

@@ -145,7 +145,7 @@ fn authorize(
             });
         }
         Err(Unprepared::Denied(reason)) => reason,
-        Err(Unprepared::NeedsMessage(_)) => Reason::EngineError,
+        Err(Unprepared::NeedsMessage(_) | Unprepared::NeedsHyper) => Reason::EngineError,
     };
 
     record.deny(reason);

@@ -4,17 +4,18 @@
 //! supplied by a [`ProxySide`].
 //!
 //! ```text
-//!          preface or ALPN
-//! stream --+--> HTTP/1: validator, hyper --+             +--> denied: problem details or gRPC status
-//!          |                               +-> request --+
-//!          +--> HTTP/2: streams, one task -+             +--> prepare -> copy::forward -> response
+//!          preface or ALPN          +--> direct --+
+//! stream --+--> HTTP/1: validator --+--> hyper ---+             +--> denied: problem details or gRPC status
+//!          |                                      +-> request --+
+//!          +--> HTTP/2: streams, one task --------+             +--> prepare -> copy::forward -> response
 //! ```
 //!
-//! Both versions pass every request to [`ProxySide::prepare`], so there is a single path to authorization. An allowed
+//! All three pass every request to [`ProxySide::prepare`], so there is a single path to authorization. An allowed
 //! WebSocket upgrade leaves HTTP/1.1 on the upstream's 101 response and lasts until the connection closes.
 
 mod authority;
 mod call;
+mod direct;
 mod graceful;
 mod h1;
 mod h2;
@@ -30,7 +31,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use http::{Method, Request, Response, Uri, request};
+use http::{Method, Request, Response, StatusCode, Uri};
 use nova_audit::{DetailCode, Reason};
 use nova_framing::{RejectionDiagnostic, unescape_target};
 use tracing::Instrument;
@@ -39,16 +40,17 @@ use self::call::PendingUpgrade;
 use self::sniff::HttpVersion;
 use crate::audit::{AttemptRecord, AuditSink, Entry, Record};
 use crate::authz::{Decider, Permit};
-use crate::conn::body::{InboundBody, ResponseBody};
+use crate::conn::body::{InboundBody, RequestBodyMeter, ResponseBody};
 use crate::conn::reply::{ErrorFormat, error_response};
 use crate::conn::{CloseWatcher, ConnectionRegistry, HttpLimits};
 use crate::credentials::BodyAction;
-use crate::dial::{Dialer, Selection};
+use crate::dial::{Dialer, HyperRequest, OutboundRequest, Selection};
 use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::limits::dial_queue::Ticket;
 use crate::limits::flow::Flow;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::policy::active::PolicyCell;
+use crate::protocol::message::{Message, RequestParts};
 use crate::proxy::copy::{self, ForwardRequest, SwitchedUpstream};
 
 pub(crate) use self::authority::{AuthorityCache, ParsedAuthority};
@@ -107,12 +109,20 @@ pub(crate) trait ProxySide {
         false
     }
 
+    /// Returns whether requests on this connection may qualify for the direct HTTP/1.1 path.
+    fn may_forward_directly(&self) -> bool;
+
     /// Opens the audit record for a request that has not been parsed yet.
     fn new_record(&self) -> Record;
 
     /// Validates and authorizes a request, then rebuilds it so that the upstream receives exactly the request that the
     /// policy evaluated.
-    fn prepare(&self, request: Request<InboundBody>, call: &CallState) -> Result<PreparedRequest, PrepareError>;
+    fn prepare<R: OutboundRequest>(
+        &self,
+        head: R::Head,
+        body: InboundBody,
+        call: &CallState,
+    ) -> Result<PreparedRequest<R>, PrepareError>;
 
     /// Performs the part of [`Self::prepare`] that is repeated once an MCP message has been read.
     fn authorize_request(
@@ -158,10 +168,10 @@ pub(crate) trait ProxySide {
 }
 
 /// An authorized request that is ready to forward.
-pub(crate) struct PreparedRequest {
+pub(crate) struct PreparedRequest<R = HyperRequest> {
     pub permit: Permit,
     /// The rewritten request.
-    pub forward: ForwardRequest,
+    pub forward: ForwardRequest<R>,
     /// Body processing that is still required.
     pub body: BodyAction,
     pub record: Record,
@@ -178,6 +188,8 @@ pub(crate) enum PrepareError {
     /// The response to send to the client.
     Denied(Box<Response<ResponseBody>>),
     Deferred(Box<DeferredRequest>),
+    /// The request must be read again by hyper. Its record is in the [`CallState`]. Occurs only on the direct path.
+    NeedsHyper,
 }
 
 /// The reason why [`ProxySide::authorize_request`] has issued no permit.
@@ -185,14 +197,17 @@ pub(crate) enum Unprepared {
     Denied(Reason),
     /// The policy needs the MCP message in the body of this request.
     NeedsMessage(Box<Request<InboundBody>>),
+    /// The request is on the direct path, and its rule needs something that only hyper's path has.
+    NeedsHyper,
 }
 
 impl Unprepared {
     /// Classifies the policy's denial of a request.
-    pub(crate) fn new(reason: Reason, head: request::Parts, body: InboundBody) -> Self {
-        match reason {
-            Reason::NeedsMcpMessage => Self::NeedsMessage(Box::new(Request::from_parts(head, body))),
-            reason => Self::Denied(reason),
+    pub(crate) fn new(reason: Reason, head: impl RequestParts, body: InboundBody) -> Self {
+        match (reason, head.into_hyper()) {
+            (Reason::NeedsMcpMessage, Some(head)) => Self::NeedsMessage(Box::new(Request::from_parts(head, body))),
+            (Reason::NeedsMcpMessage, None) => Self::NeedsHyper,
+            (reason, _) => Self::Denied(reason),
         }
     }
 }
@@ -210,7 +225,7 @@ pub(crate) struct RequestSummary {
 }
 
 impl RequestSummary {
-    pub(crate) fn from_request<B>(request: &Request<B>) -> Box<Self> {
+    pub(crate) fn from_request(request: &impl RequestParts) -> Box<Self> {
         Box::new(Self { method: request.method().clone(), uri: request.uri().clone() })
     }
 
@@ -295,9 +310,7 @@ async fn forward(
 ) -> Result<Response<ResponseBody>, NoResponseError> {
     let PreparedRequest { permit, mut forward, body, mut record, error_format, summary, .. } = prepared;
     let meter = Rc::clone(&forward.meter);
-    let respond = |record: &mut AttemptRecord, reason| {
-        Ok(error_response(record, reason, summary.map(|summary| summary.format()).as_deref(), error_format))
-    };
+    let errors = ErrorResponder { error_format, summary };
     if body.requires_buffering() {
         let span = record.span();
         // Boxed because buffering a body is rare and its future is large.
@@ -307,7 +320,7 @@ async fn forward(
                 let mut record = AttemptRecord::Unsent(record);
                 let reason = call.record_unsent(&mut record, reason, &meter)?;
                 side.audit().throttle_denial(&side.spec().pod_uid).await;
-                return respond(&mut record, reason);
+                return Ok(errors.respond(&mut record, reason));
             }
         };
     }
@@ -320,20 +333,63 @@ async fn forward(
     };
     let result = pin!(copy::forward(forward, record, is_websocket, connect)).instrument(span).await;
     match result {
-        Ok((response, None)) => Ok(response),
-        Ok((response, Some(switched))) => {
+        Ok((Message { head, body }, None)) => Ok(Response::from_parts(head, body)),
+        Ok((Message { head, body }, Some(switched))) => {
             let SwitchedUpstream { stream: upstream, record } = *switched;
             let client = call.client_upgrade.take().ok_or(NoResponseError)?;
             call.pending_upgrade.replace(Some(Box::new(PendingUpgrade { client, upstream, permit, record })));
-            Ok(response)
+            Ok(Response::from_parts(head, body))
         }
-        Err((mut record, reason)) => match call.record_failure(&mut record, reason, &meter)? {
+        Err((record, reason)) => errors.respond_to_failure(call, record, reason, &meter),
+    }
+}
+
+/// Builds the error response for a request that was authorized.
+struct ErrorResponder {
+    error_format: ErrorFormat,
+    summary: Option<Box<RequestSummary>>,
+}
+
+impl ErrorResponder {
+    fn respond(self, record: &mut AttemptRecord, reason: Reason) -> Response<ResponseBody> {
+        let summary = self.summary.map(|summary| summary.format());
+        error_response(record, reason, summary.as_deref(), self.error_format)
+    }
+
+    /// Records a failure of [`copy::forward`], and returns the response if the client is to get one.
+    fn respond_to_failure(
+        self,
+        call: &CallState,
+        mut record: AttemptRecord,
+        reason: Reason,
+        meter: &RequestBodyMeter,
+    ) -> Result<Response<ResponseBody>, NoResponseError> {
+        match call.record_failure(&mut record, reason, meter)? {
             // Propagate the reset, as a direct connection would. Often the client's own deadline has passed and the app
             // noticed first.
-            Reason::UpstreamCancelled if error_format == ErrorFormat::Grpc => Err(NoResponseError),
-            reason => respond(&mut record, reason),
-        },
+            Reason::UpstreamCancelled if self.error_format == ErrorFormat::Grpc => Err(NoResponseError),
+            reason => Ok(self.respond(&mut record, reason)),
+        }
     }
+}
+
+/// Calls [`ProxySide::prepare`] for a request from hyper or h2.
+fn prepare_hyper(
+    side: &impl ProxySide,
+    request: Request<InboundBody>,
+    call: &CallState,
+) -> Result<PreparedRequest, PrepareError> {
+    let (head, body) = request.into_parts();
+    side.prepare(head, body, call)
+}
+
+/// Returns whether an HTTP/1 connection must close after this response to an authorized request.
+fn is_last_response(side: &impl ProxySide, status: StatusCode, body: &ResponseBody, meter: &RequestBodyMeter) -> bool {
+    // No other request can be read if the upstream responds without consuming this request's body.
+    let is_error = !status.is_success() && matches!(body, ResponseBody::Forwarded(_));
+
+    // When connections are queued for admission, do not hold a reservation while idle.
+    is_error && !meter.is_done() || side.endpoint().is_crowded(side.flow())
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use nova_audit::Reason;
 use tokio::time::timeout;
 
 use super::unserved::UnservedGuard;
-use super::{CallState, DeferredRequest, NoResponseError, PrepareError, ProxySide, forward, mcp};
+use super::{CallState, DeferredRequest, NoResponseError, PrepareError, ProxySide, forward, mcp, prepare_hyper};
 use crate::cause::log_cause;
 use crate::conn::body::{InboundBody, ResponseBody, StreamDrain, is_bodiless};
 
@@ -39,7 +39,7 @@ pub(super) async fn serve<S: ProxySide>(
         let _ = timeout(side.limits().request_head.head_timeout, request.body_mut().wait_for_start()).await;
     }
 
-    side.audit().throttle(side.spec(), side.client_addr()).await;
+    side.audit().throttle(side.spec(), side.client_addr(), request.uri().path()).await;
     pending.disarm();
 
     let mut watcher = StreamWatcher { call: &call, body_drain: Some(&body_drain) };
@@ -84,8 +84,9 @@ async fn handle_request(
     watcher: &mut StreamWatcher<'_>,
 ) -> Result<(), h2::Error> {
     let is_head = request.method() == Method::HEAD;
-    let prepared = match side.prepare(*request, watcher.call) {
+    let prepared = match prepare_hyper(side, *request, watcher.call) {
         Ok(prepared) => Ok(prepared),
+        Err(PrepareError::NeedsHyper) => return Err(ErrorCode::INTERNAL_ERROR.into()),
         Err(PrepareError::Denied(denial)) => Err(denial),
         Err(PrepareError::Deferred(deferred)) => match Box::pin(resume(side, *deferred, &mut respond, watcher)).await {
             Ok(resumed) => resumed,

@@ -27,13 +27,13 @@ fn read_log(node: &Node) -> String {
     log_files(node).iter().map(|file| fs::read_to_string(file).unwrap_or_default()).collect()
 }
 
-fn stop(node: &Node) {
+pub(super) fn stop(node: &Node) {
     node.terminate();
     assert_eq!(node.wait_exit(), Some(0));
 }
 
 /// Runs an `audit` subcommand in the node's directory. Returns whether it succeeded, and its report.
-fn audit(node: &Node, arguments: &str) -> (bool, Value) {
+pub(super) fn audit(node: &Node, arguments: &str) -> (bool, Value) {
     let mut command = Command::new(supervisor_binary());
     let output = command.arg("audit").args(arguments.split(' ')).arg("--json").current_dir(&node.dir).output().unwrap();
     assert!(output.stderr.is_empty(), "{output:?}");
@@ -76,7 +76,8 @@ fn replay_and_recovery_span_rotations() {
 #[test]
 fn retained_denials_have_a_budget() {
     let node = start_node(
-        "rotate_bytes = 1048576\nretain_bytes = 3000000\nretain_min_hours = 1\ndenials_per_second = 1000000",
+        "rotate_bytes = 1048576\nretain_bytes = 3000000\nretain_min_hours = 1\ndenials_per_second = 1000000\n\
+         bytes_per_hour = 1500000",
     );
     let request = format!("GET http://denied.test/{} HTTP/1.1\r\nHost: denied.test\r\n\r\n", "a".repeat(8000));
 

@@ -3,6 +3,7 @@
 mod close_reasons;
 mod export;
 mod file;
+mod repeats;
 mod simulate;
 mod trace_context;
 
@@ -535,6 +536,8 @@ fn throttles_endpoint_over_byte_budget() {
     busy.send((0..30).map(get).collect::<String>());
     let reader = std::thread::spawn(move || (0..30).take_while(|_| read_response(&mut responses).is_ok()).count());
     node.wait_for_warning("calls of t/x are throttled");
+    assert_eq!(node.endpoint("x").unwrap()["audit_budget"], json!({"is_summarized": false, "is_throttled": true}));
+    assert!(repeats::counter(&node, "nova_audit_throttled_total", "x") > 0);
 
     let mut neighbor = node.connect_proxy(POD_B);
     for n in 0..20 {

@@ -17,7 +17,7 @@ rules:
   - {id: b-to-a, tenant: t, from: {workload: b}, to: {workload: service-a, port: https}, http: {methods: [GET], paths: ['/**']}}
 ";
 
-fn simulate(node: &Node, rules: &str) -> Outcome {
+pub(super) fn simulate(node: &Node, rules: &str) -> Outcome {
     let read = |name: &str| std::fs::read_to_string(node.dir.path().join(name)).unwrap();
     let rules = SourceText { file: "rules.yaml", text: &node.template(rules) };
     let proposal = parse_sources(&[rules], true, &|name| Err(std::io::Error::other(name.to_owned())));

@@ -177,6 +177,22 @@ fn cancelled_dials_eject_hung_address() {
 }
 
 #[test]
+fn hung_handshakes_hold_up_no_dials() {
+    let node = Node::start_with(NodeOptions { workers: 1, ..options("NET.81") });
+    let hung = start_silent(&node.addr(81, 7443));
+    let _other = start_replica(&node, 81, HTTPS_PORT);
+
+    let mut burst: Vec<_> = (0..100).map(|_| node.connect_proxy(POD_X)).collect();
+    for link in &mut burst {
+        link.send(format!("CONNECT {SERVICE}:7443 HTTP/1.1\r\nHost: {SERVICE}:7443\r\n\r\n"));
+    }
+
+    assert_eq!(post(&mut node.connect_proxy(POD_X), ORDER, "body"), 200);
+    wait_until("every handshake has started", || hung.accepted() == burst.len());
+    assert!(node.audit_matching(|record| record["reason"] == "upstream_timeout").is_empty());
+}
+
+#[test]
 fn dead_connection_retires_its_siblings() {
     let node = Node::start_with(NodeOptions { workers: 1, ..options("NET.81") });
     let config = server_tls_config(&node.svid("service-a"), &["h2"]);

@@ -113,7 +113,7 @@ fn tunnel_task_keeps_connection_span() {
     let mut link = node.open_tunnel(POD_X, "plain.test:8080");
     link.send("GET /a HTTP/1.1\r\nHost: plain.test:8080\r\n\r\n");
     let id = wait_for_id(&node, &[("path", "/a")]);
-    let event = assert_cause(&node, &id, "response body failed", "end of file before message length reached");
+    let event = assert_cause(&node, &id, "response body failed", "connection closed before message completed");
     assert_eq!(event["spans"][0]["pod_uid"], POD_X, "{event}");
 }
 

@@ -1,6 +1,6 @@
 //! The decision cache returns a verdict only if the engine would reach the same one.
 
-use nova_testkit::{Node, RULES, decision_input, yaml_patch};
+use nova_testkit::{HTTPS_PORT, Node, POD_X, RULES, decision_input, yaml_patch};
 use serde_json::json;
 
 fn get(path: &str) -> String {
@@ -34,4 +34,30 @@ fn caches_decisions_per_bundle_and_input() {
     for record in &records {
         assert!(decision_input(record)["path"] == "/v1/orders/42" && record["revision"].is_string(), "{record}");
     }
+}
+
+#[test]
+fn records_each_id_under_shared_decision() {
+    let node = Node::start();
+    let mut link = node.connect_proxy(POD_X);
+
+    for path in ["/v1/orders/1", "/v1/orders/2", "/v1/orders/3"] {
+        assert_eq!(link.round_trip(get(&format!("http://service-a.t.nova:{HTTPS_PORT}{path}"))).status, 200);
+
+        for direction in ["egress", "ingress"] {
+            let record = node.expect_record(&[("kind", "request"), ("direction", direction), ("path", path)]);
+            assert_eq!(decision_input(&record)["path"], path);
+        }
+    }
+}
+
+#[test]
+fn site_module_sees_each_id() {
+    let node = Node::start();
+    let module = "package nova.site\ndeny contains \"no\" if endswith(input.path, \"/2\")";
+    node.publish_modified(RULES, |data| data.set_site_modules([("s.rego".to_owned(), module.to_owned())].into()));
+
+    let mut client = node.connect_https();
+    assert_eq!(client.round_trip(get("/v1/orders/1")).status, 200);
+    assert_eq!(client.round_trip(get("/v1/orders/2")).status, 403);
 }

@@ -123,3 +123,6 @@ endpoints:
         - {target: /data, volume: data, shared: true, nocopy: true, subpath: logs}
         - {target: /work, workspace: true}
         - {target: /tmp, tmpfs: {size: 4096, nr_inodes: 10, mode: 448, uid: 1, gid: 1, exec: true, suid: true}}
+---
+endpoints:
+  - {workload_id: a, tenant: t, pod_uid: pod-a, workload_ip: 10.64.3.21, backend: {direct: {relay_uid: 64001}}}

@@ -188,6 +188,7 @@ async fn locate(options: &LocateOptions) -> Result<ExitCode, CliError> {
         GuestLocation::Vsock { cid } => format!("cid {cid}"),
         GuestLocation::Hybrid { socket } if options.json => json!({"socket": socket.to_string_lossy()}).to_string(),
         GuestLocation::Hybrid { socket } => format!("socket {}", socket.display()),
+        GuestLocation::Direct { .. } => return Err(CliError::Failure("the sandbox is not a VM".to_owned())),
     };
     print(&(text + "\n"))?;
     Ok(ExitCode::SUCCESS)

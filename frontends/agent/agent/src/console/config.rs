@@ -48,6 +48,8 @@ pub(crate) struct TimeLimit {
 pub(crate) enum GuestAddress {
     /// `<guest root>/<pod>/<file>`, which appears once the guest has booted. Symlinks must not be followed.
     Hybrid { guest_root: PathBuf, pod_uid: String, file: String },
+    /// The directory of a pod that has a direct link.
+    Direct(PathBuf),
     /// A CID on kernel vsock.
     Vsock(u32),
 }
@@ -75,6 +77,7 @@ impl GuestAddress {
     fn resolve(&self) -> Option<(GuestLocation, Option<OwnedFd>)> {
         match self {
             Self::Vsock(cid) => Some((GuestLocation::Vsock { cid: *cid }, None)),
+            Self::Direct(dir) => Some((GuestLocation::Direct { dir: dir.clone() }, None)),
             Self::Hybrid { guest_root, pod_uid, file } => {
                 let pod_uid = PodUid::new(pod_uid).ok()?;
                 let dir = open_dir(guest_root, &pod_uid).ok()?;

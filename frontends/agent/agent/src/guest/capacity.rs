@@ -8,7 +8,7 @@ use crate::placement::Placement;
 /// The capacity of a guest's link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LinkCapacity {
-    /// Kernel vsock, `vhost-device-vsock` or the agent's muxer.
+    /// Kernel vsock, `vhost-device-vsock`, a direct link or the agent's muxer.
     Uncapped,
     /// The muxer of a Kata VMM, or an unknown one.
     Capped,

@@ -145,7 +145,7 @@ fn guest_env(address: &GuestLocation) -> GuestEnvironment {
     GuestEnvironment {
         link: HostLink::Vsock { host_cid: 2 },
         capacity: match address {
-            GuestLocation::Vsock { .. } => LinkCapacity::Uncapped,
+            GuestLocation::Vsock { .. } | GuestLocation::Direct { .. } => LinkCapacity::Uncapped,
             GuestLocation::Hybrid { .. } => LinkCapacity::Capped,
         },
         modules: Vec::new(),

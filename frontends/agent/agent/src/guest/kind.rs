@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nova_model::Backend;
+use nova_proto::guest::HostLink;
 
 use super::boot_socket::BootSocket;
 use super::capacity::LinkCapacity;
@@ -30,7 +31,7 @@ pub(crate) enum GuestKind<'a> {
     External,
     /// A bare app in its own namespaces, behind the emulated muxer.
     Process(&'a ProcessGuests),
-    /// An OCI image on the host's kernel, behind the emulated muxer.
+    /// An OCI image on the host's kernel.
     Container(&'a ProcessGuests),
     /// A QEMU microVM, with a bare app or an OCI image.
     Microvm(&'a Microvm),
@@ -65,7 +66,12 @@ impl GuestKind<'_> {
         !matches!(self, Self::Container(_))
     }
 
-    /// Returns whether the guest's VMM or muxer runs in a jail.
+    /// Returns whether the guest and its supervisors connect to each other's Unix sockets, with no process between them.
+    pub(crate) fn has_direct_link(self) -> bool {
+        matches!(self, Self::Container(_) | Self::RuncPod { .. })
+    }
+
+    /// Returns whether the guest's VMM and monitor run in jails.
     pub(crate) fn is_jailed(self) -> bool {
         matches!(self, Self::Microvm(_) | Self::Container(_))
     }
@@ -173,7 +179,8 @@ impl GuestKind<'_> {
 fn prepare_external(boot: &BootSpec<'_>) -> Result<Guest, GuestError> {
     // The relay supports only IPv4. Any other pod can only serve on a Unix socket.
     if boot.placement.endpoint.ip.is_ipv4() {
-        let env = GuestEnvironment { capacity: LinkCapacity::Capped, ..ProcessGuests::guest_env("/nova/link") };
+        let link = HostLink::Unix { dir: "/nova/link".into() };
+        let env = GuestEnvironment { capacity: LinkCapacity::Capped, ..ProcessGuests::guest_env(link) };
         write_config(boot, env)?;
     }
 

@@ -7,6 +7,7 @@ mod boot_queue;
 mod boot_socket;
 mod capacity;
 pub(crate) mod config;
+mod direct_link;
 mod drivers;
 mod image;
 pub(crate) mod kata;
@@ -56,7 +57,7 @@ pub use kata::KataOptions;
 pub(crate) use kind::GuestKind;
 pub use kvm::{KvmError, check_kvm};
 pub use outcome::Outcome;
-pub(crate) use process::ProcessGuests;
+pub(crate) use process::{ProcessGuests, relay_uid};
 pub(crate) use serial::{is_relay_ready, wait_for_relay};
 use service::ServiceGuest;
 use trust::TrustMirror;
@@ -64,8 +65,8 @@ pub use trust::{EXPORT_DIR, SANDBOX_TRUST_DIR};
 pub use vm_config::{DEFAULT_IMAGE_CPUS, VmConfig, VmSize};
 pub use vm_options::{VmOptions, VsockKind};
 
-/// Timeout for the muxer to create the hybrid socket.
-const MUXER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for a process to create its socket.
+const SOCKET_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Grace period between `SIGTERM` and `SIGKILL` for an adopted guest process.
 const ADOPTED_GRACE_PERIOD: Duration = Duration::from_secs(3);
@@ -136,7 +137,7 @@ pub enum GuestError {
 /// The directories of one pod.
 #[derive(Debug, Clone)]
 pub struct PodDirs {
-    /// `<guest root>/<pod_uid>`, shared with the supervisor. Holds the hybrid socket.
+    /// `<guest root>/<pod_uid>`, shared with the supervisor. Holds the sockets of the link.
     pub shared: PathBuf,
     /// `<run dir>/pods/<pod_uid>`, private to the agent. Holds logs, the image segment and `guest.json`.
     pub private: PathBuf,
@@ -147,11 +148,15 @@ pub struct PodDirs {
 }
 
 impl PodDirs {
-    /// Creates the directories and removes the previous boot's hybrid socket, leaving the supervisor's sockets in
-    /// place.
+    /// Creates the directories and removes the previous boot's sockets, leaving the supervisor's in place.
     ///
     /// `vmm_user` owns the shared directory and the `vmm` subdirectory, where the VMM creates its sockets.
-    pub fn create(&self, socket_file: &str, vmm_user: Option<u32>) -> Result<(), GuestError> {
+    pub(crate) fn create(
+        &self,
+        kind: GuestKind<'_>,
+        socket_file: &str,
+        vmm_user: Option<u32>,
+    ) -> Result<(), GuestError> {
         // A supervisor may have moved another pod's alias here.
         let _ = fs::remove_file(&self.shared);
         dirs::create(&self.shared, 0o2770, vmm_user, self.gid).map_err(io_error("create", &self.shared))?;
@@ -165,6 +170,10 @@ impl PodDirs {
         dirs::create(&vmm_dir, 0o700, vmm_user, vmm_user).map_err(io_error("create", &vmm_dir))?;
 
         let _ = fs::remove_file(self.shared.join(socket_file));
+        if kind.has_direct_link() {
+            direct_link::create_dirs(&self.shared)
+                .map_err(io_error("create the socket directories in", &self.shared))?;
+        }
         Ok(())
     }
 
@@ -260,6 +269,7 @@ impl BootSpec<'_> {
 
         let guest = match self.cid {
             Some(cid) => GuestAddress::Vsock(cid),
+            None if self.kind.has_direct_link() => GuestAddress::Direct(self.dirs.shared.clone()),
             None => GuestAddress::Hybrid {
                 guest_root: self.dirs.shared.parent().unwrap_or(&self.dirs.shared).to_owned(),
                 pod_uid: self.placement.pod_uid().to_owned(),
@@ -302,12 +312,12 @@ impl BootSpec<'_> {
     fn wake_monitor_when_ready(&self, log: &Path) -> Option<ManagedProcess> {
         let dir = self.container?.dir.clone();
         let socket = self.dirs.shared.join(&self.placement.socket_file);
-        let has_socket = self.cid.is_none();
+        let is_hybrid = self.cid.is_none() && !self.kind.has_direct_link();
         let console_log = log.to_owned();
 
         let wake = async move {
             let _ = wait_for_relay(&console_log).await;
-            if has_socket {
+            if is_hybrid {
                 wait_for_file(&socket).await;
             }
 
@@ -403,7 +413,7 @@ impl Guest {
     pub fn cid(&self) -> Option<u32> {
         match self.sandbox.as_ref()?.address {
             GuestLocation::Vsock { cid } => Some(cid),
-            GuestLocation::Hybrid { .. } => None,
+            GuestLocation::Hybrid { .. } | GuestLocation::Direct { .. } => None,
         }
     }
 
@@ -476,7 +486,7 @@ async fn wait_for_socket(path: &Path, child: &ManagedProcess) -> Result<(), Gues
         biased;
         () = wait_for_file(path) => return Ok(()),
         exit = child.wait() => explain_exit(child).unwrap_or(exit),
-        () = tokio::time::sleep(MUXER_TIMEOUT) => {
+        () = tokio::time::sleep(SOCKET_TIMEOUT) => {
             format!("timed out waiting for {} to create {}", child.name(), path.display())
         }
     };

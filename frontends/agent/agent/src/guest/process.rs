@@ -1,5 +1,6 @@
-//! Process guests: nova-init and its children run in private PID, network and mount namespaces behind the emulated
-//! muxer.
+//! Process guests: nova-init and its children run in private PID, network and mount namespaces.
+//!
+//! A container has a [direct link](super::direct_link). A bare app stands in for a VM, behind the emulated muxer:
 //!
 //! ```text
 //! <guest root>/<pod>/v.sock  <-- nova-agent mux -->  <run dir>/pods/<pod>/link  ==  /run/nova/link in the guest
@@ -12,19 +13,23 @@ use std::fs;
 use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 
 use nova_images::{APP_UID, RELAY_UID};
-use nova_launcher::{ContainerMounts, Jail, Launch, Mounts, Role};
+use nova_launcher::{ContainerMounts, Launch, LinkMount, Mounts};
 use nova_proto::guest::HostLink;
 
 use super::capacity::LinkCapacity;
 use super::config::GuestEnvironment;
 use super::image::DeviceSource;
 use super::{BootSpec, Container, Guest, GuestError, config_bytes, io_error, wait_for_socket, write_private};
+use crate::children::ManagedProcess;
 use crate::mux::NON_RELAY_CONNECTIONS;
 
 /// Directory that the launcher populates inside a process guest.
 pub(crate) const GUEST_RUN: &str = "/run/nova";
+/// Directory of the link's sockets inside a process guest.
+pub(super) const GUEST_LINK: &str = "/run/nova/link";
 
 /// The process guest backend.
 #[derive(Debug, Clone)]
@@ -43,9 +48,9 @@ fn has_tun() -> bool {
 }
 
 impl ProcessGuests {
-    pub(super) fn guest_env(link: &str) -> GuestEnvironment {
+    pub(super) fn guest_env(link: HostLink) -> GuestEnvironment {
         GuestEnvironment {
-            link: HostLink::Unix { dir: link.into() },
+            link,
             modules: Vec::new(),
             is_guest_init: false,
             separate_users: has_separate_users(),
@@ -53,6 +58,7 @@ impl ProcessGuests {
             bin_dir: format!("{GUEST_RUN}/bin"),
             ready_timeout_s: super::config::READY_TIMEOUT_S,
             capacity: LinkCapacity::Uncapped,
+            // A direct link has half-close, but needs framing to tell a reset from a clean close.
             supports_half_close: false,
         }
     }
@@ -67,30 +73,23 @@ impl ProcessGuests {
         self.check_requirements(boot)?;
 
         let private_dir = &boot.dirs.private;
-        let link = private_dir.join("link");
-        create_link_dir(&link)?;
-        write_config(boot, Self::guest_env(&format!("{GUEST_RUN}/link")))?;
-
-        let socket = boot.dirs.shared.join(&boot.placement.socket_file);
-        let mux = self.mux(&socket, &link, boot);
-        let mux = if boot.container.is_some() {
-            let mut jail = Jail::new(Role::Muxer, boot.vmm_user);
-            jail.write(&boot.dirs.shared);
-            jail.write(&link);
-            mux.in_jail(jail)
+        let mut mux = None;
+        let link = if boot.kind.has_direct_link() {
+            write_config(boot, Self::guest_env(HostLink::Direct { dir: GUEST_LINK.into() }))?;
+            LinkMount::Direct(boot.dirs.shared.clone())
         } else {
-            mux.no_symlinks_in(&boot.dirs.shared)
+            write_config(boot, Self::guest_env(HostLink::Unix { dir: GUEST_LINK.into() }))?;
+            let dir = private_dir.join("link");
+            mux = Some(self.start_muxer(&dir, boot).await?);
+            LinkMount::Muxer(dir)
         };
-
-        let mux = boot.launch("muxer", &self.self_exe, mux, "mux.log")?;
-        wait_for_socket(&socket, &mux).await?;
 
         let monitor = boot.launch_monitor(&self.self_exe)?;
         let init = self.init(private_dir, link, boot.container);
         let guest = boot.launch("guest", &self.self_exe, init, "guest.log")?;
 
         let waker = boot.wake_monitor_when_ready(&boot.dirs.guest_log());
-        let children = [guest].into_iter().chain(monitor).chain([mux]).chain(waker).collect();
+        let children = [guest].into_iter().chain(monitor).chain(mux).chain(waker).collect();
         Ok(Guest { children, sandbox: None })
     }
 
@@ -114,7 +113,10 @@ impl ProcessGuests {
         }
     }
 
-    pub(super) fn mux(&self, socket: &Path, link: &Path, boot: &BootSpec<'_>) -> Launch {
+    async fn start_muxer(&self, link: &Path, boot: &BootSpec<'_>) -> Result<ManagedProcess, GuestError> {
+        create_link_dir(link)?;
+
+        let socket = boot.dirs.shared.join(&boot.placement.socket_file);
         let max_connections = boot.placement.endpoint.limits.wanted_relay_connections() + NON_RELAY_CONNECTIONS;
 
         let mut command = vec![self.self_exe.display().to_string(), "mux".into()];
@@ -124,10 +126,14 @@ impl ProcessGuests {
         for port in boot.ports.host.iter().chain(&boot.ports.syscalls) {
             command.extend(["--host-port".into(), port.to_string()]);
         }
-        Launch::with_private_network(command)
+
+        let launch = Launch::with_private_network(command).no_symlinks_in(&boot.dirs.shared);
+        let mux = boot.launch("muxer", &self.self_exe, launch, "mux.log")?;
+        wait_for_socket(&socket, &mux).await?;
+        Ok(mux)
     }
 
-    fn init(&self, private_dir: &Path, link: PathBuf, container: Option<&Container>) -> Launch {
+    fn init(&self, private_dir: &Path, link: LinkMount, container: Option<&Container>) -> Launch {
         let command =
             [format!("{GUEST_RUN}/bin/nova-init"), "--config".into(), format!("{GUEST_RUN}/guest.json")].to_vec();
         let mounts = Mounts {
@@ -164,15 +170,22 @@ pub(super) fn write_config(boot: &BootSpec<'_>, guest_env: GuestEnvironment) -> 
 
 /// Creates the link directory. The relay and the app bind sockets here as different users, so the sticky bit keeps each
 /// from replacing the other's.
-pub(super) fn create_link_dir(link: &Path) -> Result<(), GuestError> {
+fn create_link_dir(link: &Path) -> Result<(), GuestError> {
     let _ = nova_daemon::files::remove_tree(link);
     fs::create_dir_all(link).map_err(io_error("create", link))?;
     fs::set_permissions(link, fs::Permissions::from_mode(0o1777)).map_err(io_error("set the mode of", link))
 }
 
+/// Returns the user of the relays that run on this host's kernel.
+pub(crate) fn relay_uid() -> u32 {
+    if has_separate_users() { RELAY_UID } else { nix::unistd::geteuid().as_raw() }
+}
+
 /// Returns whether the relay and the app can run as separate users in this user namespace.
 fn has_separate_users() -> bool {
-    has_uids(&fs::read_to_string("/proc/self/uid_map").unwrap_or_default())
+    // Read once, so that a guest and each update of its endpoint name the same user.
+    static UID_MAP: LazyLock<String> = LazyLock::new(|| fs::read_to_string("/proc/self/uid_map").unwrap_or_default());
+    has_uids(&UID_MAP)
 }
 
 /// Returns whether a `uid_map` covers the relay and app UIDs.

@@ -157,6 +157,14 @@ endpoints:
     }
 
     #[test]
+    fn rejects_backend_of_container() {
+        let text = "endpoints: [{workload_id: a, tenant: t, pod_uid: a, workload_ip: 10.64.3.21, \
+                    backend: {hybrid: {file: v.sock}}, guest: {image: a, runtime: container}}]";
+        let diagnostics = parse("p.yaml", text, None, None).unwrap_err().to_string();
+        assert!(diagnostics.contains("always has a direct link"), "{diagnostics}");
+    }
+
+    #[test]
     fn filters_placements_by_node() {
         let parse_one = VALID.replace("    tenant: t", "    tenant: t\n    node: node-2");
         assert_eq!(parse("p", &parse_one, Some("node-1"), None).unwrap().len(), 0);

@@ -217,6 +217,10 @@ impl TryFrom<nova_model::Placement> for Placement {
             return Err(InvalidFieldError::new("image_digest", message, remedy));
         }
 
+        if guest.runtime == Runtime::Container && backend.is_some() {
+            return Err(InvalidFieldError::new("backend", "a container always has a direct link", "remove backend"));
+        }
+
         let (socket_file, half_close) = match backend {
             None => (DEFAULT_SOCKET_FILE.to_owned(), false),
             Some(Backend::Hybrid { file, half_close, .. }) => (file, half_close),

@@ -17,7 +17,7 @@ use super::{DesiredState, Goal, Node, PodDirs};
 use crate::children::{PodRecord, ProcessRecord};
 use crate::console::ContainerStatus;
 use crate::control::table::SlotKey;
-use crate::guest::{Guest, GuestError, VolumeClaim};
+use crate::guest::{Guest, GuestError, VolumeClaim, relay_uid};
 use crate::history::Step;
 use crate::lock;
 use crate::net::flows::DedicatedNetwork;
@@ -152,6 +152,9 @@ impl Node {
         let kind = self.guests.kind_of(placement);
         let guests = self.guests.recorded_name(kind);
         let mut link = json!({"host": ports.host, "guest": ports.guest, "syscalls": ports.syscalls, "guests": guests});
+        if kind.has_direct_link() {
+            link["relay_uid"] = json!(relay_uid());
+        }
 
         let workload = placement.dedicated_workload();
         if let Some(network) = workload.and_then(|workload| self.supervisors.network_of(&workload)) {

@@ -5,7 +5,7 @@ use nix::unistd::{getegid, geteuid};
 use nova_model::{Backend, Dependency, HealthCheck, HealthPlan, Limits, Port, PortTarget, Protocol, TrustedProxy};
 use nova_proto::control::endpoint::Backend as WireBackend;
 use nova_proto::control::port::{Mode as WireMode, Proto};
-use nova_proto::control::{self, HybridVsock, State, UdsCarrier};
+use nova_proto::control::{self, DirectLink, HybridVsock, State, UdsCarrier};
 use serde_json::Value;
 
 use super::Node;
@@ -65,10 +65,11 @@ pub(super) fn endpoint(
     }
 }
 
-/// Converts a backend. Supervisors see the muxer's UID as the peer of guest connections.
+/// Converts a backend. On hybrid vsock, supervisors see the muxer's UID as the peer of guest connections.
 fn wire_backend(backend: &Backend) -> WireBackend {
     match backend {
         Backend::Vsock { cid } => WireBackend::VsockCid(*cid),
+        Backend::Direct { relay_uid } => WireBackend::Direct(DirectLink { relay_uid: *relay_uid }),
         Backend::Uds { file } => WireBackend::Uds(UdsCarrier { file: file.as_str().to_owned() }),
         Backend::Hybrid { file, vmm_uid, half_close } => {
             let uid = geteuid().as_raw();

@@ -128,7 +128,9 @@ impl<'a> FileGuest<'a> {
     fn create_dirs(&self, vmm_user: Option<u32>) -> Result<(), FileGuestError> {
         // A killed agent leaves them behind.
         self.dirs.remove(false);
-        self.dirs.create(&self.placement.socket_file, vmm_user)?;
+
+        let kind = self.node.guests.kind_of(&self.placement);
+        self.dirs.create(kind, &self.placement.socket_file, vmm_user)?;
         dirs::create(&self.console_dir(), 0o700, None, None).map_err(FileGuestError::ConsoleDir)
     }
 

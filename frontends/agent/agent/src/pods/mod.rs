@@ -23,7 +23,7 @@ use crate::children::ChildRegistry;
 use crate::console::ContainerStatus;
 use crate::control::table::EndpointTable;
 use crate::guest::config::LinkPorts;
-use crate::guest::{Accel, GuestDrivers, ImageHost, Outcome, PodDirs};
+use crate::guest::{Accel, GuestDrivers, ImageHost, Outcome, PodDirs, relay_uid};
 use crate::history::History;
 use crate::lock;
 use crate::net::flows::FlowManager;
@@ -207,6 +207,7 @@ impl Node {
         let pod_uid = placement.pod_uid();
         match self.children.cids.get(pod_uid) {
             Some(cid) => Backend::Vsock { cid },
+            None if self.guests.kind_of(placement).has_direct_link() => Backend::Direct { relay_uid: relay_uid() },
             None => Backend::Hybrid {
                 file: placement.socket_file.clone(),
                 vmm_uid: Some(self.vmm_user(placement).unwrap_or_else(|| nix::unistd::geteuid().as_raw())),

@@ -58,7 +58,7 @@ pub(super) fn drop(role: Role, account: Option<Account>) -> anyhow::Result<()> {
 
 fn needed_capabilities(role: Role) -> CapabilitySet {
     match role {
-        Role::Vmm | Role::VsockBackend | Role::Muxer | Role::Monitor | Role::VsockMonitor => CapabilitySet::empty(),
+        Role::Vmm | Role::VsockBackend | Role::Monitor | Role::VsockMonitor => CapabilitySet::empty(),
         // The image store is private to the agent's user.
         Role::ImageTool => CapabilitySet::DAC_OVERRIDE,
         // The guest chooses the owners and modes of its files.
@@ -107,7 +107,7 @@ fn keep_across_exec(kept: CapabilitySet) -> rustix::io::Result<()> {
 
 fn restrict_syscalls(role: Role) -> anyhow::Result<()> {
     match role {
-        Role::Vmm | Role::VsockBackend | Role::Muxer | Role::Monitor => {
+        Role::Vmm | Role::VsockBackend | Role::Monitor => {
             install_filter(filter_for_special_files)?;
             install_filter(filter_for_vmm)
         }

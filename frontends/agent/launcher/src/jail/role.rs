@@ -18,9 +18,7 @@ pub enum Role {
     Vmm,
     /// `vhost-device-vsock`. It has no handler for SIGTERM, which PID 1 would ignore, so the launcher stays as its init.
     VsockBackend,
-    /// The muxer of a container.
-    Muxer,
-    /// The monitor of a console on a hybrid socket.
+    /// The monitor of a console on a Unix socket.
     Monitor,
     /// The monitor of a console on `AF_VSOCK`.
     VsockMonitor,

@@ -1,5 +1,5 @@
 //! The Kata step, from NRI requests to a real supervisor. A QEMU microVM stands in for Kata's VM, a shell on its console
-//! for kata-agent, and a thread for the shim.
+//! for kata-agent, and a thread for the shim. For runc, a network namespace stands in for the sandbox.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -135,6 +135,70 @@ fn microvm_serves_as_kata_pod() {
     nix::mount::umount(&dir.join("netns")).unwrap();
 }
 
+#[test]
+#[ignore = "needs root and interop tools (busybox)"]
+fn runc_pod_has_direct_link() {
+    if !enter_own_host(&runc_pod_has_direct_link) {
+        return;
+    }
+
+    // Plain directories stand in for the pod's cgroup and its socket volume.
+    for target in ["/run", "/sys/fs/cgroup"] {
+        mount(Some("tmpfs"), target, Some("tmpfs"), MsFlags::empty(), Some("mode=0755")).unwrap();
+    }
+    fs::create_dir_all("/sys/fs/cgroup/memory/pod").unwrap();
+    let volume = Path::new(nova_proto::uds::ROOT).join(UID);
+    fs::create_dir_all(&volume).unwrap();
+    mount(Some("tmpfs"), &volume, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
+
+    let dir = Path::new("/run/node");
+    fs::create_dir(dir).unwrap();
+    ip("link set lo up");
+    ip(&format!("address add {POD_IP} dev lo"));
+    ip("netns add pod");
+    std::os::unix::fs::symlink("/run/netns/pod", dir.join("netns")).unwrap();
+
+    // The app calls out whenever a client connects to it.
+    let command = "netns exec pod busybox nc -ll -p 3128 -e sh -c".split(' ');
+    let app = spawn(Command::new("ip").args(command).arg("busybox nc 203.0.113.9 81 </dev/null; echo called"));
+    let _supervisor = start_supervisor(dir);
+
+    let mut pod = sandbox(dir, "one", app.0.id());
+    pod.runtime_handler = nova_kube_api::names::RUNC_CLASS.into();
+    pod.linux.cgroup_parent = "/pod".into();
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(Box::pin(run_runc_pod(dir, &pod)));
+}
+
+async fn run_runc_pod(dir: &Path, pod: &api::PodSandbox) {
+    let (_config_tx, config) = watch::channel(node_config(&[3128]));
+    let plugin = start_agent(dir, config).await;
+
+    let event = api::StateChangeEvent { event: api::RUN_POD_SANDBOX, pod: pod.clone() };
+    call(&plugin, "StateChange", event).await.unwrap();
+    let adjustment = create_container(&plugin, pod).await.unwrap();
+    assert!(adjustment.env.iter().any(|variable| variable.key == "SSL_CERT_FILE"), "no CA was delivered");
+
+    assert_eq!(spawn_blocking(call_app).await.unwrap(), "called\n");
+    wait_until("the call is audited", || fs::read_to_string(dir.join("audit.jsonl")).unwrap().contains("203.0.113.9"));
+
+    let status = plugin.check_running(UID, "one").unwrap();
+    let [(_, init)] = status.pids[..] else { panic!("expected only nova-init: {:?}", status.pids) };
+    let error = fs::remove_file(format!("/proc/{init}/root/run/nova/link/host/15001")).unwrap_err();
+    assert_eq!(error.kind(), std::io::ErrorKind::ReadOnlyFilesystem);
+}
+
+/// Returns the response of the pod's app.
+fn call_app() -> String {
+    let mut stream = nova_testkit::wait_for("the port is open", || TcpStream::connect((POD_IP, 3128)).ok());
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response
+}
+
 async fn run_pod(
     plugin: &Plugin,
     dir: &Path,
@@ -175,13 +239,7 @@ async fn run_pod(
 
     // A Service adds a port after the guest has been configured.
     config.send_replace(node_config(&[3128]));
-    let response = spawn_blocking(|| {
-        let mut stream = nova_testkit::wait_for("the new port is open", || TcpStream::connect((POD_IP, 3128)).ok());
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).map(|_| response)
-    });
-    let response = response.await.unwrap().unwrap();
+    let response = spawn_blocking(call_app).await.unwrap();
     let audit = dir.join("audit.jsonl");
     assert!(response.contains("(198.1"), "the name did not resolve to a synthetic address: {response}");
     wait_until("the call is audited", || fs::read_to_string(&audit).unwrap().contains("denied.example.com"));
@@ -426,6 +484,8 @@ async fn start_agent(dir: &Path, config: watch::Receiver<Arc<NodeConfigSpec>>) -
     fs::write(dir.join("settings.json"), r#"{"ready_timeout_s": 120, "syscalls": true}"#).unwrap();
     let agent_options = RunOptions {
         guests: GuestMode::Kata,
+        helper: Some(profile_dir().join("nova-agent")),
+        guest_bin_dir: Some(profile_dir()),
         ip_cooldown_ms: 0,
         run_dir: dir.join("run"),
         kata: KataOptions { kata_shims: vec![dir.join("shims")], kata_settings: Some(dir.join("settings.json")) },

@@ -132,6 +132,18 @@ mod tests {
     }
 
     #[test]
+    fn extra_config_sets_audit_budget() {
+        let options = options("--extra-config=audit.bytes_per_hour = 20_000_000_000");
+        let dns = ClusterDns { servers: Vec::new(), domain: "cluster.local".to_owned() };
+
+        for config in [shared(&options, &dns, 1, "b"), dedicated(&options, &dns)] {
+            let table: Table = config.unwrap().to_string().parse().unwrap();
+            assert_eq!(table["audit"]["bytes_per_hour"].as_integer(), Some(20_000_000_000));
+            assert!(table["audit"].get("retain_bytes").is_some());
+        }
+    }
+
+    #[test]
     fn extra_config_reaches_dedicated_supervisors_without_keys() {
         let options = options("--extra-config=[node]\nworkers = 3\n[interception]\nkey = '/etc/ca.key'");
 

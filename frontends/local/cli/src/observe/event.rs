@@ -55,8 +55,12 @@ impl Event {
     /// Parses a line. Returns `None` unless it reports a decision that no other record reports.
     pub(super) fn parse(line: &str) -> Option<Self> {
         let event = Self::from_line(line)?;
-        let is_end =
-            matches!(event.network().kind.known(), Some(RecordKind::Close | RecordKind::Lost | RecordKind::Connection));
+        let is_end = match event.network().call_kind() {
+            // A summary of streams also replaces their `open` records.
+            Some(RecordKind::Close) => !event.network().is_repeat_summary(),
+            kind => matches!(kind, Some(RecordKind::Lost | RecordKind::Connection)),
+        };
+
         let is_redundant = match event.record.verdict() {
             Code::Absent => true,
             Code::Known(Verdict::Allow) if event.is_lookup() => false,
@@ -255,6 +259,13 @@ impl Event {
         Some(self.network().call_id.as_str()).filter(|id| !id.is_empty())
     }
 
+    /// Returns whether this is the callee's record of calls between workloads. A summary has no call ID to show that.
+    pub(super) fn is_from_workload(&self) -> bool {
+        let record = self.network();
+        let has_local_peer = self.is_inbound() && !record.peer.is_empty() && record.peer_ca.is_empty();
+        self.call_id().is_some() || (record.is_repeat_summary() && has_local_peer)
+    }
+
     fn is_lookup(&self) -> bool {
         !self.network().query.is_empty()
     }
@@ -385,7 +396,7 @@ impl Event {
     /// Returns the escaped text before the host or program, its name, and the text after it.
     fn call_parts(&self) -> [String; 3] {
         let record = self.network();
-        let is_count = record.kind == RecordKind::Summary
+        let is_count = record.call_kind() == Some(RecordKind::Summary)
             || self.syscall().is_some_and(|event| event.kind == SyscallKind::Dropped);
         let mut parts = match self.syscall() {
             _ if is_count => ["".into(), "calls over the log's limit".into(), "".into()],

@@ -168,7 +168,7 @@ impl ObserveArgs {
         }
 
         // Among all workloads, a successful call between two of them is listed as the caller's.
-        let is_repeated = self.name.is_none() && event.call_id().is_some() && event.outcome() == Outcome::Allowed;
+        let is_repeated = self.name.is_none() && event.is_from_workload() && event.outcome() == Outcome::Allowed;
         if is_repeated { None } else { Some(event) }
     }
 }

@@ -1,6 +1,7 @@
 //! A developer's network, as an ordinary user: proxies, private CAs, VPNs and servers on the host.
 
 mod connections;
+mod direct_link;
 mod name_servers;
 mod port_forward;
 

@@ -6,6 +6,8 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 
+use crate::admin::Instance;
+use crate::audit_budget::{self, AuditBudgetError};
 use crate::disk;
 use crate::home::{self, Home};
 use crate::host::unit::{self, Manager, UnitError};
@@ -28,6 +30,8 @@ pub(super) enum SpawnError {
     #[error(transparent)]
     Network(#[from] NetworkError),
     #[error(transparent)]
+    AuditBudget(#[from] AuditBudgetError),
+    #[error(transparent)]
     Host(#[from] HostError),
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -36,7 +40,13 @@ pub(super) enum SpawnError {
 /// Starts `nova node run`, with `node/node.log` as its output. Where systemd runs, it gets its own [unit](mod@unit).
 pub(super) fn spawn(home: &Home) -> Result<Child, SpawnError> {
     disk::adjust_reserves(home);
-    NetworkSettings::capture(home)?;
+
+    // Supervisors outlive a killed daemon, and keep their configuration.
+    if !Instance::shared(home).is_listening() {
+        NetworkSettings::capture(home)?;
+        audit_budget::capture(home)?;
+    }
+
     let mut log = File::options().create(true).append(true).open(home.join("node/node.log"))?;
 
     let mut daemon = host::as_root(std::env::current_exe()?)?;

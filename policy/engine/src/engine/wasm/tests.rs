@@ -109,7 +109,7 @@ fn denies_over_budget_then_recovers() {
     let input_from = |source: &str| Input::egress_connect(source, &"a.test".parse().unwrap(), 443);
     for engine in engines {
         let pool = std::sync::Arc::new(crate::engine::InstancePool::new(engine));
-        let policy = crate::engine::Policy { loaded: std::sync::Arc::clone(&small.loaded), pool };
+        let policy = crate::engine::Policy { pool, ..small.clone() };
 
         let mut evaluator = Evaluator::new();
         let name = policy.engine_name();

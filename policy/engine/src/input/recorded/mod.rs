@@ -4,18 +4,22 @@
 //! writers and readers. The record's `input` field holds the remaining differences as a JSON merge patch (RFC 7396),
 //! and `input_hash` covers the full input so that a wrong reconstruction is detected.
 
+mod template;
+
 use std::cell::RefCell;
 use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::net::IpAddr;
 use std::sync::OnceLock;
 
+use aws_lc_rs::digest::{self, Digest, SHA256};
 use nova_audit::{Direction, NetworkRecord, Phase};
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::{Map, Value, json};
 use thiserror::Error;
 
+pub use self::template::InputTemplate;
 use super::{Input, LOCAL_CA, Token};
 
 /// Version of the field mapping, prefixed to each hash.
@@ -116,7 +120,9 @@ impl Input {
         let direction = self.direction();
         let phase = self.phase();
 
-        let key = if self.is_for(fields.tenant, fields.workload) { self.workload() } else { "" };
+        let workload = self.workload();
+        let name = workload.strip_prefix(fields.tenant).and_then(|rest| rest.strip_prefix('/'));
+        let key = if name == Some(fields.workload) { workload } else { "" };
         let fields = &AuditFields { workload: if fields.tenant.is_empty() { fields.workload } else { key }, ..*fields };
         InputPatch {
             input: self,
@@ -135,13 +141,14 @@ impl Input {
     fn compute_hash(&self) -> InputHash {
         JSON_BUFFER.with_borrow_mut(|buffer| {
             buffer.clear();
-            // Serializing strings and numbers to memory cannot fail.
-            let _ = serde_json::to_writer(&mut *buffer, self);
-            let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, buffer);
-            let mut hash = [0; HASH_LEN];
-            hash.copy_from_slice(&digest.as_ref()[..HASH_LEN]);
-            InputHash(hash)
+            self.write_json(buffer);
+            InputHash::truncate(&digest::digest(&SHA256, buffer))
         })
+    }
+
+    fn write_json(&self, buffer: &mut Vec<u8>) {
+        // Serializing strings and numbers to memory cannot fail.
+        let _ = serde_json::to_writer(buffer, self);
     }
 
     /// Reconstructs the input from an audit record. Returns `None` if no policy was evaluated.
@@ -269,6 +276,14 @@ impl Serialize for TokenPatch<'_> {
         }
 
         map.end()
+    }
+}
+
+impl InputHash {
+    fn truncate(digest: &Digest) -> Self {
+        let mut hash = [0; HASH_LEN];
+        hash.copy_from_slice(&digest.as_ref()[..HASH_LEN]);
+        Self(hash)
     }
 }
 

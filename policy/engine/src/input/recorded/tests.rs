@@ -8,7 +8,7 @@ use nova_proto::ids::SpiffeId;
 use serde_json::json;
 
 use super::*;
-use crate::input::Peer;
+use crate::input::{OrdinaryPod, Peer};
 use crate::path::CanonicalPath;
 
 /// Builds an audit record for `input` as a supervisor would.
@@ -183,5 +183,22 @@ fn implies_tenant_of_workload() {
         let record = audit_record(&input, &fields);
         assert_eq!(record["input"], patch);
         assert_eq!(reconstruct(&record).unwrap(), Some(input));
+    }
+}
+
+#[test]
+fn template_preserves_hash() {
+    let pod = OrdinaryPod { namespace: "n".into(), labels: [("path".into(), String::new())].into() };
+    let connection = Input::ingress_connect("t/a", "web", &Peer::Pod(pod.into()), [10; 4].into());
+    let request = |path: &CanonicalPath| connection.request("GET", path).with_upgrade("websocket");
+    let template = InputTemplate::new(request(&CanonicalPath::asterisk()).into());
+
+    let targets = (0..=u8::MAX).flat_map(|byte| [vec![b'/', byte], format!("/%{byte:02X}").into_bytes()]);
+    for path in targets.filter_map(|target| CanonicalPath::literal(&target).or(CanonicalPath::parse(&target).ok())) {
+        let expected = request(&path);
+        let actual = template.with_path_of(&expected);
+
+        assert_eq!(actual, expected);
+        assert_eq!(actual.audit_hash(), expected.audit_hash(), "{path:?}");
     }
 }

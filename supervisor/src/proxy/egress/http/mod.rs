@@ -20,7 +20,7 @@ use crate::authz::{Decider, Permit};
 use crate::conn::body::{InboundBody, ResponseBody};
 use crate::conn::{CloseWatcher, HttpLimits};
 use crate::credentials::BodyAction;
-use crate::dial::{Selection, SessionPools};
+use crate::dial::{OutboundRequest, Selection, SessionPools};
 use crate::endpoint::quota::UpstreamQuota;
 use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
 use crate::limits::dial_queue::Ticket;
@@ -139,12 +139,22 @@ impl ProxySide for Connection {
         self.opened_while_draining
     }
 
+    /// An intercepted request leaves over TLS, in the version that ALPN selects.
+    fn may_forward_directly(&self) -> bool {
+        self.plaintext.is_some()
+    }
+
     fn new_record(&self) -> Record {
         self.guest.open_record()
     }
 
-    fn prepare(&self, request: Request<InboundBody>, call: &CallState) -> Result<PreparedRequest, PrepareError> {
-        self.authorize(request, call)
+    fn prepare<R: OutboundRequest>(
+        &self,
+        head: R::Head,
+        body: InboundBody,
+        call: &CallState,
+    ) -> Result<PreparedRequest<R>, PrepareError> {
+        self.authorize(head, body, call)
     }
 
     fn authorize_request(
@@ -153,7 +163,8 @@ impl ProxySide for Connection {
         call: &CallState,
         record: &mut Record,
     ) -> Result<(Permit, ForwardRequest, BodyAction), Unprepared> {
-        self.check_and_rebuild(request, call, record)
+        let (head, body) = request.into_parts();
+        self.check_and_rebuild(head, body, call, record)
     }
 
     async fn open_tunnel(

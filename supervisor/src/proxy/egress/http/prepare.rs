@@ -3,7 +3,7 @@
 use std::rc::Rc;
 use std::sync::Arc;
 
-use http::{HeaderMap, HeaderValue, Request, Uri, Version, header, request};
+use http::{HeaderValue, Uri, Version, header};
 use nova_audit::{DetailCode, Reason};
 use nova_engine::data::{EgressTarget, Specificity};
 use nova_engine::input::Input;
@@ -18,9 +18,10 @@ use crate::conn::body::{InboundBody, RequestBody};
 use crate::conn::reply::{ErrorFormat, error_response};
 use crate::conn::{canonical_path, literal_path};
 use crate::credentials::BodyAction;
-use crate::dial::UpstreamProtocol;
+use crate::dial::{OutboundRequest, UpstreamProtocol};
 use crate::endpoint::services::Route;
 use crate::protocol::headers;
+use crate::protocol::message::{Headers, Message, RequestParts};
 use crate::proxy::accept::EgressSocket;
 use crate::proxy::copy::ForwardRequest;
 use crate::proxy::egress::tunnel::TunnelTarget;
@@ -32,22 +33,23 @@ use crate::proxy::serve::{
 
 impl Connection {
     /// Validates, authorizes and rebuilds a request, so that exactly the authorized request is sent.
-    pub(super) fn authorize(
+    pub(super) fn authorize<R: OutboundRequest>(
         &self,
-        request: Request<InboundBody>,
+        head: R::Head,
+        body: InboundBody,
         call: &CallState,
-    ) -> Result<PreparedRequest, PrepareError> {
-        let mut record = self.guest.open_record();
-        record.set_trace_id(request.headers());
+    ) -> Result<PreparedRequest<R>, PrepareError> {
+        let mut record = call.take_record().unwrap_or_else(|| self.guest.open_record());
+        record.set_trace_id(head.headers());
 
         if self.plaintext.is_none() {
             record.mark_intercepted();
         }
 
-        let summary = RequestSummary::from_request(&request);
-        let error_format = ErrorFormat::from_headers(request.headers());
-        let expects_continue = headers::expects_continue(request.headers());
-        match self.check_and_rebuild(request, call, &mut record) {
+        let summary = RequestSummary::from_request(&head);
+        let error_format = ErrorFormat::from_headers(head.headers());
+        let expects_continue = headers::expects_continue(head.headers());
+        match self.check_and_rebuild(head, body, call, &mut record) {
             Ok((permit, forward, body)) => {
                 let summary = Some(summary);
                 Ok(PreparedRequest { permit, forward, body, record, error_format, expects_continue, summary })
@@ -55,6 +57,7 @@ impl Connection {
             Err(Unprepared::NeedsMessage(request)) => {
                 Err(PrepareError::Deferred(DeferredRequest::new(request, record, expects_continue, Some(summary))))
             }
+            Err(Unprepared::NeedsHyper) => Err(call.hand_over(record)),
             Err(Unprepared::Denied(reason)) => {
                 record.deny(reason);
                 let response = error_response(&mut record, reason, Some(&summary.format()), error_format);
@@ -63,17 +66,17 @@ impl Connection {
         }
     }
 
-    pub(super) fn check_and_rebuild(
+    pub(super) fn check_and_rebuild<R: OutboundRequest>(
         &self,
-        request: Request<InboundBody>,
+        mut head: R::Head,
+        body: InboundBody,
         call: &CallState,
         record: &mut Record,
-    ) -> Result<(Permit, ForwardRequest, BodyAction), Unprepared> {
-        let (mut head, body) = request.into_parts();
-        record.set_request(head.method.as_str(), "");
+    ) -> Result<(Permit, ForwardRequest<R>, BodyAction), Unprepared> {
+        record.set_request(head.method().as_str(), "");
         record.measure_head(&head);
         check_fields(&head, &body, &self.limits.request_head, record)?;
-        headers::strip_connection_options(&mut head.headers, &[]);
+        headers::strip_connection_options(head.headers_mut(), &[]);
         let is_websocket = is_websocket_upgrade(&head);
 
         if self.is_on_socket() {
@@ -94,7 +97,7 @@ impl Connection {
         let is_https = match &self.mode {
             // A route fixes the port of all requests.
             HttpMode::Tunnel(tunnel) => self.plaintext.is_none() || (tunnel.is_upgraded() && tunnel_route.is_some()),
-            HttpMode::Proxy | HttpMode::Socket => scheme_uses_tls(&head.uri, is_websocket) == Some(true),
+            HttpMode::Proxy | HttpMode::Socket => scheme_uses_tls(head.uri(), is_websocket) == Some(true),
         };
         let port = self.port(&destination.authority).or(is_https.then_some(443));
         let host = destination.authority.host();
@@ -105,14 +108,14 @@ impl Connection {
 
         let (host, port) = route.as_ref().map_or((host, port), |route| (&route.host, Some(route.port)));
         let method_override = method_override(&head, record)?;
-        let requests_datagrams = headers::requests_datagrams(&head.headers);
-        let expects_continue = headers::expects_continue(&head.headers);
-        headers::strip_request_headers(&mut head.headers);
+        let requests_datagrams = headers::requests_datagrams(head.headers());
+        let expects_continue = headers::expects_continue(head.headers());
+        headers::strip_request_headers(head.headers_mut());
 
         let refusals = Vec::new();
         let mut query = PolicyQuery { host, port, is_https, head: &head, method_override, is_websocket, refusals };
         let path = self.select_path(&query, record)?;
-        record.set_request(head.method.as_str(), path.path());
+        record.set_request(head.method().as_str(), path.path());
 
         if requests_datagrams {
             return Err(Reason::Unsupported.into());
@@ -129,45 +132,55 @@ impl Connection {
         let permit = permit.with_route(route);
         let permit = if escape_target(path.path_and_query()).is_ascii() { permit } else { permit.require_http1() };
 
-        if !head.headers.get(header::HOST).is_some_and(|host| destination.matches_raw(host.as_bytes())) {
-            record_host_mismatch(&head.headers, &destination.authority, if is_https { 443 } else { 80 }, record);
+        if !head.headers().value_of(header::HOST).is_some_and(|host| destination.matches_raw(host)) {
+            record_host_mismatch(head.headers(), &destination.authority, if is_https { 443 } else { 80 }, record);
         }
 
         call.set_permit(&permit);
         self.guest.mark_active();
 
         if is_websocket {
-            headers::set_websocket(&mut head.headers);
+            headers::set_websocket(head.headers_mut());
         }
 
-        let protocol = UpstreamProtocol::for_permit(&permit, head.version);
-        let may_change_version = protocol == UpstreamProtocol::Negotiated && head.version != Version::HTTP_2;
+        let protocol = UpstreamProtocol::for_permit(&permit, head.version());
+        let may_change_version = protocol == UpstreamProtocol::Negotiated && head.version() != Version::HTTP_2;
         finalize_head(&mut head, &destination, permit.route(), &path)?;
         let rules = body_rules(&self.limits, &body, protocol);
         let can_await_continue =
             expects_continue && protocol != UpstreamProtocol::Http2 && matches!(body, InboundBody::Http1(_));
-        filter::remove(&permit, &mut head, record)?;
         let (mut body, meter) = RequestBody::new(body, rules);
         if !permit.app_credentials().is_allow() {
             // Servers may merge trailers into the headers.
             body.remove_trailers();
         }
 
-        let (body, body_action) = credential::inject(&permit, &mut head, body, refusal.as_ref(), record)?;
-        let secret = credential::prepare_leak_check(&permit, &mut head);
+        let (mut body, body_action) = match head.as_hyper_mut() {
+            Some(head) => {
+                filter::remove(&permit, head, record)?;
+                credential::inject(&permit, head, body, refusal.as_ref(), record)?
+            }
+            None if needs_hyper(&permit, protocol) => return Err(Unprepared::NeedsHyper),
+            None => {
+                credential::require_no_placeholder(&permit, &head, None, record)?;
+                (body, BodyAction::Pass)
+            }
+        };
+
+        let secret = head.as_hyper_mut().and_then(|head| credential::prepare_leak_check(&permit, head));
         let pool = self.guest.egress.dialer.pool(&permit, &self.guest.endpoint, protocol, self.limits.response_head);
-        let pool = self.sessions.select(pool, &head.headers);
+        let pool = self.sessions.select(pool, head.headers());
 
         // Servers refuse NTLM over HTTP/2, and a client that already uses HTTP/1 cannot fall back.
         let permit = if pool.is_session() && may_change_version { permit.require_http1() } else { permit };
-        let mut request = Box::new(Request::from_parts(head, body));
 
         // A body that is buffered here does not wait for the upstream's `100 Continue`.
         if can_await_continue && !body_action.requires_buffering() {
-            request.body_mut().wait_for_continue();
-            request.headers_mut().insert(header::EXPECT, HeaderValue::from_static(headers::CONTINUE));
+            body.wait_for_continue();
+            head.headers_mut().set(header::EXPECT, &HeaderValue::from_static(headers::CONTINUE));
         }
 
+        let request = R::from_message(Message { head, body });
         let quota = Rc::clone(&self.quota);
         let in_flight = call.in_flight();
         let forward = ForwardRequest { request, meter, pool, quota, in_flight, secret };
@@ -186,21 +199,22 @@ impl Connection {
     /// Extracts the destination from the one source that is authoritative in this mode.
     fn destination(
         &self,
-        head: &request::Parts,
+        head: &impl RequestParts,
         is_websocket: bool,
         route: Option<&Route>,
         record: &mut Record,
     ) -> Result<Rc<ParsedAuthority>, Reason> {
-        let request::Parts { uri, headers, .. } = head;
+        let uri = head.uri();
+        let headers = head.headers();
         match &self.mode {
             // Origin form, since Unix socket clients have no proxy support.
             HttpMode::Socket if uri.authority().is_none() => {
-                let Some(host) = headers.get(header::HOST) else {
+                let Some(host) = headers.value_of(header::HOST) else {
                     record.set_detail(DetailCode::AuthorityMismatch);
                     record.set_fault(NO_HOST_MESSAGE.to_owned());
                     return Err(Reason::BadDestination);
                 };
-                self.authority_cache.get_or_parse(host.as_bytes())
+                self.authority_cache.get_or_parse(host)
             }
             HttpMode::Proxy | HttpMode::Socket => {
                 // On the proxy port, an origin-form request addresses the proxy itself.
@@ -211,7 +225,7 @@ impl Connection {
             }
             HttpMode::Tunnel(tunnel @ TunnelTarget { host, port, .. }) => {
                 let target = uri.authority().map(|target| target.as_str().as_bytes());
-                let authorities = target.into_iter().chain(headers.get(header::HOST).map(HeaderValue::as_bytes));
+                let authorities = target.into_iter().chain(headers.value_of(header::HOST));
                 let mut first = None;
                 for raw in authorities {
                     let destination = self.authority_cache.get_or_parse(raw)?;
@@ -246,8 +260,13 @@ impl Connection {
     }
 
     /// Returns the path to authorize and forward: the literal path if a rule grants it, otherwise the canonical one.
-    fn select_path(&self, query: &PolicyQuery<'_>, record: &mut Record) -> Result<CanonicalPath, Reason> {
-        let request::Parts { method, uri, .. } = query.head;
+    fn select_path(
+        &self,
+        query: &PolicyQuery<'_, impl RequestParts>,
+        record: &mut Record,
+    ) -> Result<CanonicalPath, Reason> {
+        let method = query.head.method();
+        let uri = query.head.uri();
         let Some(literal) = literal_path(method, uri) else { return canonical_path(method, uri, record) };
         let is_granted = |port| {
             let input = query.input(&self.guest.workload, port, &literal);
@@ -267,15 +286,18 @@ impl Connection {
     /// Authorizes the request, and asks again whenever it fails a filter of the winning rule.
     fn decide_with_filters(
         &self,
-        query: &mut PolicyQuery<'_>,
+        query: &mut PolicyQuery<'_, impl RequestParts>,
         path: &CanonicalPath,
         body: &InboundBody,
         record: &mut Record,
     ) -> Result<Permit, Reason> {
         loop {
             let permit = self.decide(query, path, record)?;
+
+            // The direct path hands over any request whose rule has a filter.
+            let Some(head) = query.head.as_hyper() else { return Ok(permit) };
             let policy = permit.policy().ok_or(Reason::NoPolicy)?;
-            let Err(refusal) = filter::check(policy.data(), &permit, query.head, body) else { return Ok(permit) };
+            let Err(refusal) = filter::check(policy.data(), &permit, head, body) else { return Ok(permit) };
 
             // A bundle from another tool may ignore the content.
             if query.refusals.iter().any(|known| known.content() == refusal.content()) {
@@ -289,7 +311,12 @@ impl Connection {
     ///
     /// A request without a port is upgraded to TLS if the rules for port 443 have the better claim to it, which the
     /// audit record notes. Requests are never downgraded.
-    fn decide(&self, query: &PolicyQuery<'_>, path: &CanonicalPath, record: &mut Record) -> Result<Permit, Reason> {
+    fn decide(
+        &self,
+        query: &PolicyQuery<'_, impl RequestParts>,
+        path: &CanonicalPath,
+        record: &mut Record,
+    ) -> Result<Permit, Reason> {
         let decider = &self.guest.egress.decider;
         let host = query.host;
 
@@ -332,6 +359,11 @@ impl Connection {
     }
 }
 
+/// Returns whether a request with this permit is more than the direct path can forward.
+fn needs_hyper(permit: &Permit, protocol: UpstreamProtocol) -> bool {
+    protocol != UpstreamProtocol::Http1 || !permit.credentials().is_empty() || filter::applies_to(permit)
+}
+
 /// Error message for a request whose only authority is the socket path.
 const NO_HOST_MESSAGE: &str =
     "request has no host: set Host or :authority to the destination, or use a dependency's socket, which implies it";
@@ -343,32 +375,32 @@ fn is_dummy_authority(authority: &[u8]) -> bool {
 }
 
 /// Removes the URI authority and the `Host` header if they match `is_dummy`.
-fn remove_dummy_authority(head: &mut request::Parts, is_dummy: impl Fn(&[u8]) -> bool) {
-    if head.uri.authority().is_some_and(|authority| is_dummy(authority.as_str().as_bytes())) {
-        let mut parts = std::mem::take(&mut head.uri).into_parts();
+fn remove_dummy_authority(head: &mut impl RequestParts, is_dummy: impl Fn(&[u8]) -> bool) {
+    if head.uri().authority().is_some_and(|authority| is_dummy(authority.as_str().as_bytes())) {
+        let mut parts = std::mem::take(head.uri_mut()).into_parts();
         parts.scheme = None;
         parts.authority = None;
         // A path alone is a valid URI.
-        head.uri = Uri::from_parts(parts).unwrap_or_default();
+        *head.uri_mut() = Uri::from_parts(parts).unwrap_or_default();
     }
-    if head.headers.get(header::HOST).is_some_and(|authority| is_dummy(authority.as_bytes())) {
-        head.headers.remove(header::HOST);
+    if head.headers().value_of(header::HOST).is_some_and(is_dummy) {
+        head.headers_mut().unset(header::HOST);
     }
 }
 
 /// The request attributes that a policy decision is based on.
-struct PolicyQuery<'a> {
+struct PolicyQuery<'a, H> {
     host: &'a Host,
     port: Option<u16>,
     is_https: bool,
-    head: &'a request::Parts,
+    head: &'a H,
     method_override: Option<&'static str>,
     is_websocket: bool,
     /// The filters that the request has failed so far.
     refusals: Vec<filter::Refusal>,
 }
 
-impl PolicyQuery<'_> {
+impl<H: RequestParts> PolicyQuery<'_, H> {
     fn input(&self, workload: &Arc<str>, port: u16, path: &CanonicalPath) -> Input {
         let connect_input = Input::egress_connect(Arc::clone(workload), self.host, port);
         let input = request_input(&connect_input, self.head, self.method_override, path, self.is_websocket);
@@ -384,7 +416,7 @@ impl PolicyQuery<'_> {
         let hint = match self.method_override {
             _ if reason != Reason::L7Mismatch => return,
             Some(other) => {
-                format!("a method override needs one rule with both {} and {other} in `methods`", self.head.method)
+                format!("a method override needs one rule with both {} and {other} in `methods`", self.head.method())
             }
             None if self.is_websocket => "a WebSocket handshake needs a rule with `upgrade: [websocket]`".to_owned(),
             None => return,
@@ -394,9 +426,9 @@ impl PolicyQuery<'_> {
 }
 
 /// Notes in the audit record when `Host` differs from the request target. Only the target is used for the decision.
-pub(super) fn record_host_mismatch(headers: &HeaderMap, target: &Authority, default_port: u16, record: &mut Record) {
-    let Some(host) = headers.get(header::HOST) else { return };
-    let host = host.to_str().ok().and_then(|host| Authority::parse(host).ok());
+pub(super) fn record_host_mismatch(headers: &impl Headers, target: &Authority, default_port: u16, record: &mut Record) {
+    let Some(host) = headers.value_of(header::HOST) else { return };
+    let host = str::from_utf8(host).ok().and_then(|host| Authority::parse(host).ok());
     let matches_target = |authority: &Authority| {
         authority.host() == target.host() && authority.port_or(default_port) == target.port_or(default_port)
     };
@@ -410,17 +442,17 @@ pub(super) fn record_host_mismatch(headers: &HeaderMap, target: &Authority, defa
 /// Every forwarded request passes through here last. Values that the app must not control are set here, after all app
 /// input has been checked.
 fn finalize_head(
-    head: &mut request::Parts,
+    head: &mut impl RequestParts,
     destination: &ParsedAuthority,
     route: Option<&Route>,
     path: &CanonicalPath,
 ) -> Result<(), Reason> {
-    headers::join_cookies(&mut head.headers);
+    headers::join_cookies(head.headers_mut());
     let authority = match route.filter(|route| route.is_external_name()) {
         // The server does not know the Service's name, and may serve other sites than the authorized one.
         Some(Route { host, port: 80 | 443, .. }) => HeaderValue::from_str(host.as_str()),
         Some(Route { host, port, .. }) => HeaderValue::from_str(&Authority::new(host, *port).to_string()),
-        None => Ok(destination.canonical.clone()),
+        None => return rewrite_target(head, &destination.canonical, path),
     };
-    rewrite_target(head, authority.map_err(|_| Reason::BadDestination)?, path)
+    rewrite_target(head, &authority.map_err(|_| Reason::BadDestination)?, path)
 }

@@ -25,7 +25,7 @@ use crate::authz::{Decider, Permit};
 use crate::conn::body::InboundBody;
 use crate::conn::{Caller, HttpLimits, Identified};
 use crate::credentials::BodyAction;
-use crate::dial::{Pool, PoolKey, Selection, SessionPools, UpstreamProtocol};
+use crate::dial::{OutboundRequest, Pool, PoolKey, Selection, SessionPools, UpstreamProtocol};
 use crate::endpoint::port::OpenPort;
 use crate::endpoint::quota::UpstreamQuota;
 use crate::endpoint::{Endpoint, EndpointSpec};
@@ -156,14 +156,23 @@ impl ProxySide for Connection<'_> {
         self.ingress.decider.still_allows(self.connect_permit)
     }
 
+    fn may_forward_directly(&self) -> bool {
+        self.protocol == UpstreamProtocol::Http1
+    }
+
     fn new_record(&self) -> Record {
         let mut record = self.open_record();
         record.set_dest(self.port.name.as_str(), self.port.port);
         record
     }
 
-    fn prepare(&self, request: Request<InboundBody>, call: &CallState) -> Result<PreparedRequest, PrepareError> {
-        self.prepare_request(request, call)
+    fn prepare<R: OutboundRequest>(
+        &self,
+        head: R::Head,
+        body: InboundBody,
+        call: &CallState,
+    ) -> Result<PreparedRequest<R>, PrepareError> {
+        self.prepare_request(head, body, call)
     }
 
     fn authorize_request(
@@ -172,7 +181,8 @@ impl ProxySide for Connection<'_> {
         call: &CallState,
         record: &mut Record,
     ) -> Result<(Permit, ForwardRequest, BodyAction), Unprepared> {
-        let (permit, forward) = self.authorize(request, call, record)?;
+        let (head, body) = request.into_parts();
+        let (permit, forward) = self.authorize(head, body, call, record)?;
         Ok((permit, forward, BodyAction::Pass))
     }
 

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use http::uri::Scheme;
-use http::{Request, Version, header, request};
+use http::{Version, header};
 use nova_audit::{DetailCode, Reason};
 use nova_model::host::Authority;
 
@@ -14,8 +14,9 @@ use crate::conn::body::{InboundBody, RequestBody};
 use crate::conn::canonical_path;
 use crate::conn::reply::{ErrorFormat, error_response};
 use crate::credentials::BodyAction;
-use crate::dial::UpstreamProtocol;
+use crate::dial::{OutboundRequest, UpstreamProtocol};
 use crate::protocol::headers;
+use crate::protocol::message::{Headers, Message, RequestParts};
 use crate::protocol::preamble::{CALL_ID, parse_call_id};
 use crate::proxy::copy::ForwardRequest;
 use crate::proxy::serve::{
@@ -26,23 +27,24 @@ use crate::proxy::serve::{
 impl Connection<'_> {
     /// Validates and authorizes a request, then rebuilds it from the authorized values so that the app receives exactly
     /// the request that the policy evaluated.
-    pub(super) fn prepare_request(
+    pub(super) fn prepare_request<R: OutboundRequest>(
         &self,
-        request: Request<InboundBody>,
+        head: R::Head,
+        body: InboundBody,
         call: &CallState,
-    ) -> Result<PreparedRequest, PrepareError> {
-        let mut record = self.open_record();
-        record.set_trace_id(request.headers());
+    ) -> Result<PreparedRequest<R>, PrepareError> {
+        let mut record = call.take_record().unwrap_or_else(|| self.open_record());
+        record.set_trace_id(head.headers());
 
         let is_from_supervisor = self.hello.as_ref().is_some_and(|hello| hello.forwards_requests);
         if is_from_supervisor {
             record.mark_from_supervisor();
-            record.set_call_id(request.headers().get(CALL_ID).map_or("", |id| parse_call_id(id.as_bytes())));
+            record.set_call_id(head.headers().value_of(CALL_ID).map_or("", parse_call_id));
         }
 
-        let error_format = ErrorFormat::from_headers(request.headers());
-        let expects_continue = headers::expects_continue(request.headers());
-        match self.authorize(request, call, &mut record) {
+        let error_format = ErrorFormat::from_headers(head.headers());
+        let expects_continue = headers::expects_continue(head.headers());
+        match self.authorize(head, body, call, &mut record) {
             Ok((permit, forward)) => {
                 let body = BodyAction::Pass;
                 Ok(PreparedRequest { permit, forward, body, record, error_format, expects_continue, summary: None })
@@ -50,6 +52,7 @@ impl Connection<'_> {
             Err(Unprepared::NeedsMessage(request)) => {
                 Err(PrepareError::Deferred(DeferredRequest::new(request, record, expects_continue, None)))
             }
+            Err(Unprepared::NeedsHyper) => Err(call.hand_over(record)),
             Err(Unprepared::Denied(reason)) => {
                 record.deny(reason);
                 let response = error_response(&mut record, reason, None, error_format);
@@ -58,53 +61,53 @@ impl Connection<'_> {
         }
     }
 
-    pub(super) fn authorize(
+    pub(super) fn authorize<R: OutboundRequest>(
         &self,
-        request: Request<InboundBody>,
+        mut head: R::Head,
+        body: InboundBody,
         call: &CallState,
         record: &mut Record,
-    ) -> Result<(Permit, ForwardRequest), Unprepared> {
-        let (mut head, body) = request.into_parts();
-        record.set_request(head.method.as_str(), "");
+    ) -> Result<(Permit, ForwardRequest<R>), Unprepared> {
+        record.set_request(head.method().as_str(), "");
         record.measure_head(&head);
         check_fields(&head, &body, &self.limits.request_head, record)?;
-        headers::strip_connection_options(&mut head.headers, self.origin.trusted_headers());
+        headers::strip_connection_options(head.headers_mut(), self.origin.trusted_headers());
         let port_name = self.port.name.as_str();
         let port = self.port.port;
         let authority = self.request_authority(&head, record).inspect_err(|_| record.set_dest(port_name, port))?;
 
         // Record the host from the request, but the port that the connection arrived on.
         record.set_dest(authority.authority.host().as_str(), port);
-        let path = canonical_path(&head.method, &head.uri, record)?;
-        record.set_request(head.method.as_str(), path.path());
+        let path = canonical_path(head.method(), head.uri(), record)?;
+        record.set_request(head.method().as_str(), path.path());
         let is_upgrade = self.protocol == UpstreamProtocol::Http1 && is_websocket_upgrade(&head);
         let method_override = method_override(&head, record)?;
-        headers::strip_request_headers_except(&mut head.headers, self.origin.trusted_headers());
+        headers::strip_request_headers_except(head.headers_mut(), self.origin.trusted_headers());
         let input = request_input(self.connect_permit.input(), &head, method_override, &path, is_upgrade);
 
         if is_upgrade {
-            headers::set_websocket(&mut head.headers);
+            headers::set_websocket(head.headers_mut());
         }
 
-        let permit = match self.bearer.decide(self.ingress, &head.headers, input, record) {
+        let permit = match self.bearer.decide(self.ingress, head.headers(), input, record) {
             Ok(permit) => permit,
             Err(reason) => return Err(Unprepared::new(reason, head, body)),
         };
-        self.bearer.strip_token(&mut head.headers);
+        self.bearer.strip_token(head.headers_mut());
         call.set_permit(&permit);
         self.served.set(true);
 
         if let Some(identity) = &self.xfcc {
-            head.headers.insert(headers::XFCC, identity.clone());
+            head.headers_mut().set(headers::XFCC, identity);
         }
 
-        self.origin.apply(&mut head.headers);
-        headers::join_cookies(&mut head.headers);
-        rewrite_target(&mut head, authority.canonical.clone(), &path)?;
+        self.origin.apply(head.headers_mut());
+        headers::join_cookies(head.headers_mut());
+        rewrite_target(&mut head, &authority.canonical, &path)?;
         let rules = body_rules(&self.limits, &body, self.protocol);
         let (body, meter) = RequestBody::new(body, rules);
-        let request = Box::new(Request::from_parts(head, body));
-        let pool = self.sessions.select(Rc::clone(&self.pool), request.headers());
+        let pool = self.sessions.select(Rc::clone(&self.pool), head.headers());
+        let request = R::from_message(Message { head, body });
         let quota = Rc::clone(&self.quota);
         Ok((permit, ForwardRequest { request, meter, pool, quota, in_flight: call.in_flight(), secret: None }))
     }
@@ -113,14 +116,14 @@ impl Connection<'_> {
     ///
     /// If both are present they must agree. An HTTP/1.0 request may have neither, as is common for load balancer health
     /// checks, and then defaults to the workload ID.
-    fn request_authority(&self, head: &request::Parts, record: &mut Record) -> Result<Rc<ParsedAuthority>, Reason> {
-        let uri = &head.uri;
+    fn request_authority(&self, head: &impl RequestParts, record: &mut Record) -> Result<Rc<ParsedAuthority>, Reason> {
+        let uri = head.uri();
         let target = uri.authority().map(|target| target.as_str());
-        let host = head.headers.get(header::HOST);
+        let host = head.headers().value_of(header::HOST);
         let from_host = match (host, target) {
-            (Some(host), _) => self.authority_cache.get_or_parse(host.as_bytes())?,
+            (Some(host), _) => self.authority_cache.get_or_parse(host)?,
             (None, Some(target)) => return self.authority_cache.get_or_parse(target.as_bytes()),
-            (None, None) if head.version == Version::HTTP_10 => {
+            (None, None) if head.version() == Version::HTTP_10 => {
                 return self.authority_cache.get_or_parse(self.spec.workload.id.as_str().as_bytes());
             }
             (None, None) => return Err(Reason::BadDestination),

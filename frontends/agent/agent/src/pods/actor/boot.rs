@@ -44,7 +44,7 @@ impl PodActor {
 
         // The group of the directories is only known once the supervisor is running.
         self.dirs = node.dirs(placement);
-        self.dirs.create(&placement.socket_file, vmm_user)?;
+        self.dirs.create(kind, &placement.socket_file, vmm_user)?;
         crate::syscalls::check_selection(placement, node.syscalls.is_some(), node.guests.uses_sandboxes())?;
 
         self.admit_containers(placement, generation, &token)?;

@@ -64,6 +64,7 @@ async fn request_stop(node: &Node, instance: &PodInstance) -> bool {
 fn guest_address(node: &Node, placement: &Placement) -> GuestAddress {
     match node.children.cids.get(placement.pod_uid()) {
         Some(cid) => GuestAddress::Vsock(cid),
+        None if node.guests.kind_of(placement).has_direct_link() => GuestAddress::Direct(node.dirs(placement).shared),
         None => GuestAddress::Hybrid {
             guest_root: node.guest_root_of(placement),
             pod_uid: placement.pod_uid().to_owned(),

@@ -68,7 +68,7 @@ impl CallLog {
         if event.is_syscall() {
             return;
         }
-        if event.network().kind == RecordKind::Summary {
+        if event.network().call_kind() == Some(RecordKind::Summary) {
             return self.skip("calls exceeded the log's rate limit, and were only counted", event.count());
         }
         if event.network().kind == RecordKind::Lost {
@@ -115,7 +115,9 @@ impl CallLog {
 
         let first = || Call { event: event.clone(), input: input.clone(), open_streams: None, is_to_mcp_server: false };
         let call = calls.entry(key).or_insert_with(first);
-        match event.network().kind.known() {
+        match event.network().call_kind() {
+            // These streams have both opened and closed.
+            Some(RecordKind::Close) if event.network().is_repeat_summary() => _ = call.open_streams.get_or_insert(0),
             Some(RecordKind::Open) => *call.open_streams.get_or_insert(0) += 1,
             Some(RecordKind::Close | RecordKind::Lost) => *call.open_streams.get_or_insert(0) -= 1,
             _ => {}

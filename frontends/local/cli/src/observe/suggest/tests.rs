@@ -276,6 +276,15 @@ fn reports_paths_over_limit() {
 }
 
 #[test]
+fn summarized_streams_are_no_gap() {
+    let fields = json!({"kind": "summary", "repeated_kind": "close", "count": 7});
+    let (calls, report) = log_of(&[with(allowed(web_to_api(""), "api"), &fields)]).finish();
+
+    assert!(report.incomplete.is_empty(), "{report:?}");
+    assert!(calls[0].is_tunnel() && !calls[0].is_open());
+}
+
+#[test]
 fn reports_gaps_and_forgeries() {
     let config = json!({"spec": {"pods": {"1": {"endpoint": {"tenant": "shop", "workload_id": "web"}}}}});
     let foreign = to_api(&json!({}), "GET /");

@@ -208,6 +208,25 @@ mod tests {
     }
 
     #[test]
+    fn rates_include_summarized_calls() {
+        let mut model = Model::default();
+        model.track(["p"].into_iter(), 100);
+
+        for kind in ["request", "close", "connection"] {
+            let summary = json!({
+                "time": "1970-01-01T00:01:40.5Z", "kind": "summary", "direction": "egress", "pod_uid": "p",
+                "verdict": "allow", "repeated_kind": kind, "count": 60, "duration_us": 60_000,
+            });
+            if let Some(event) = Event::parse(&summary.to_string()) {
+                model.count(&event, 100);
+            }
+        }
+
+        let stats = model.stats("p", 1000);
+        assert_eq!((stats.outbound_per_s, stats.p99_us), (2.0, None));
+    }
+
+    #[test]
     fn stats_cover_the_window() {
         let mut model = Model::default();
         model.track(["p"].into_iter(), 100);

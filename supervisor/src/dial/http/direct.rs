@@ -1,0 +1,114 @@
+//! Sends a request on the direct HTTP/1.1 path, from the client connection's task.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::pin;
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+
+use http::Method;
+use hyper::body::Body;
+use nova_audit::Reason;
+use nova_framing::direct::{RequestHead, ResponseHead};
+
+use super::{Attempt, HttpUpstream, OutboundRequest, SendError, SendResult, UpstreamKind, UpstreamResponse};
+use crate::cause::log_cause;
+use crate::conn::body::{DirectUpload, RequestBody, UpstreamBody};
+use crate::conn::direct::{DirectBody, DirectConnection};
+use crate::dial::http2::InterimHandler;
+use crate::dial::retry_copy::RetryCopy;
+use crate::dial::version::BodyFraming;
+use crate::protocol::message::{Headers, Message};
+
+/// A request on the direct path.
+pub(crate) type DirectRequest = Box<Message<RequestHead, RequestBody>>;
+
+/// An exchange that is waiting for its final response head.
+struct PendingExchange {
+    upstream: Rc<DirectConnection>,
+    /// `None` once the whole request has been sent.
+    upload: Option<DirectUpload>,
+    /// Whether another task may abort the connection.
+    is_watched: bool,
+}
+
+impl OutboundRequest for DirectRequest {
+    type Head = RequestHead;
+    type ResponseHead = ResponseHead;
+
+    fn from_message(message: Message<RequestHead, RequestBody>) -> Self {
+        Box::new(message)
+    }
+
+    fn method(&self) -> &Method {
+        &self.head.method
+    }
+
+    fn headers_mut(&mut self) -> &mut impl Headers {
+        &mut self.head.fields
+    }
+
+    fn body(&self) -> &RequestBody {
+        &self.body
+    }
+
+    async fn send_on(
+        mut self,
+        upstream: &mut HttpUpstream,
+        attempt: &Attempt<'_, impl InterimHandler>,
+        copy: &mut Option<RetryCopy<RequestHead>>,
+    ) -> SendResult<Self> {
+        // Only requests for HTTP/1.1 pools take this path.
+        let UpstreamKind::Http1 { connection, .. } = &mut upstream.kind else { return Err(SendError::Unsent(self)) };
+        let Some(upstream) = connection.direct().await else { return Err(SendError::Unsent(self)) };
+
+        BodyFraming::of(&self.head.method, &self.body).set_http1_headers(&mut self.head.fields);
+        let has_body = !self.body.is_end_stream();
+        if upstream.with(|upstream| upstream.queue_request(&mut self.head, has_body)).is_err() {
+            return Err(SendError::Unsent(self));
+        }
+
+        let body = {
+            let Message { head, mut body } = *self;
+            if attempt.may_retry(connection, &head.method) {
+                *copy = Some(RetryCopy::new(head, &mut body));
+            }
+            body
+        };
+
+        let upload = Some(DirectUpload::new(&upstream, body));
+        let mut exchange = PendingExchange { upstream, upload, is_watched: connection.callee.is_some() };
+        match attempt.timeout.run(pin!(poll_fn(|cx| exchange.poll(cx, attempt.on_interim)))).await {
+            Some(Ok(response)) => Ok(response),
+            Some(Err(error)) => {
+                log_cause!(&error, "upstream HTTP/1 request failed");
+                Err(attempt.http1_failure(connection, &error, copy.take()))
+            }
+            None => Err(SendError::Failed(Reason::UpstreamTimeout, None)),
+        }
+    }
+}
+
+impl PendingExchange {
+    fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        on_interim: &impl InterimHandler,
+    ) -> Poll<io::Result<UpstreamResponse<DirectRequest>>> {
+        if std::mem::take(&mut self.is_watched) {
+            self.upstream.wake_on_abort(cx);
+        }
+        self.upload.take_if(|upload| upload.poll(cx).is_ready());
+
+        loop {
+            let head = ready!(self.upstream.with(|upstream| upstream.poll_response(cx))?)?;
+            if head.status.is_informational() {
+                on_interim(head.status, &head.fields().to_map());
+                continue;
+            }
+
+            let body = UpstreamBody::Direct(DirectBody::new(&self.upstream)?, self.upload.take());
+            return Poll::Ready(Ok(Message { head, body }));
+        }
+    }
+}

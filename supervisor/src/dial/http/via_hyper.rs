@@ -1,0 +1,131 @@
+//! Sends a request through hyper or h2.
+
+use std::pin::pin;
+
+use http::{Method, Request, request, response};
+use nova_audit::Reason;
+use nova_framing::RejectReason;
+
+use super::{Attempt, HttpUpstream, OutboundRequest, SendError, SendResult, UpstreamKind, rejection_reason};
+use crate::cause::log_cause;
+use crate::conn::body::{RequestBody, UpstreamBody, is_out_of_memory};
+use crate::dial::http1::Http1Connection;
+use crate::dial::http2::{Http2SendError, InterimHandler, send_request};
+use crate::dial::multiplexed::{Http2Connection, ZERO_STREAMS_TIMEOUT};
+use crate::dial::retry_copy::{ExchangeFailureKind, RetryCopy};
+use crate::dial::version;
+use crate::protocol::message::{Headers, Message};
+
+/// A request on hyper's path, for either HTTP version.
+pub(crate) type HyperRequest = Box<Request<RequestBody>>;
+
+impl OutboundRequest for HyperRequest {
+    type Head = request::Parts;
+    type ResponseHead = response::Parts;
+
+    fn from_message(message: Message<Self::Head, RequestBody>) -> Self {
+        Box::new(Request::from_parts(message.head, message.body))
+    }
+
+    fn method(&self) -> &Method {
+        Request::method(self)
+    }
+
+    fn headers_mut(&mut self) -> &mut impl Headers {
+        Request::headers_mut(self)
+    }
+
+    fn body(&self) -> &RequestBody {
+        Request::body(self)
+    }
+
+    async fn send_on(
+        self,
+        upstream: &mut HttpUpstream,
+        attempt: &Attempt<'_, impl InterimHandler>,
+        copy: &mut Option<RetryCopy<Self::Head>>,
+    ) -> SendResult<Self> {
+        match &mut upstream.kind {
+            UpstreamKind::Http1 { connection, .. } => send_http1(connection, self, attempt, copy).await,
+            UpstreamKind::Http2 { connection, .. } => send_http2(connection, self, attempt, copy).await,
+        }
+    }
+}
+
+async fn send_http1(
+    connection: &mut Http1Connection,
+    mut request: HyperRequest,
+    attempt: &Attempt<'_, impl InterimHandler>,
+    copy: &mut Option<RetryCopy<request::Parts>>,
+) -> SendResult<HyperRequest> {
+    let may_retry = attempt.may_retry(connection, request.method());
+    let Some(sender) = connection.hyper().await else { return Err(SendError::Unsent(request)) };
+
+    version::to_http1(&mut request).map_err(|reason| SendError::Failed(reason, None))?;
+    if may_retry {
+        *copy = Some(RetryCopy::from_request(&mut request));
+    }
+
+    let on_interim = attempt.on_interim.clone();
+    hyper::ext::on_informational(&mut request, move |response| on_interim(response.status(), response.headers()));
+
+    let response = attempt.timeout.run(pin!(sender.try_send_request(*request))).await;
+    let mut error = match response {
+        Some(Ok(response)) => return Ok(response.map(UpstreamBody::Http1).into()),
+        Some(Err(error)) => error,
+        None => return Err(SendError::Failed(Reason::UpstreamTimeout, None)),
+    };
+
+    log_cause!(error.error(), "upstream HTTP/1 request failed");
+    match error.take_message() {
+        Some(request) => Err(SendError::Unsent(Box::new(request))),
+        None => Err(attempt.http1_failure(connection, error.error(), copy.take())),
+    }
+}
+
+async fn send_http2(
+    connection: &Http2Connection,
+    mut request: HyperRequest,
+    attempt: &Attempt<'_, impl InterimHandler>,
+    copy: &mut Option<RetryCopy<request::Parts>>,
+) -> SendResult<HyperRequest> {
+    let timeout = &attempt.timeout;
+    version::to_http2(&mut request, connection.scheme()).map_err(|reason| SendError::Failed(reason, None))?;
+    *copy = Some(RetryCopy::from_request(&mut request));
+    let last_stream_id = connection.last_stream_id();
+    let mut response = pin!(send_request(connection.sender(), connection.streams(), request, attempt.on_interim));
+
+    // Most responses arrive within this time, which avoids creating the other timers.
+    let response = match tokio::time::timeout(ZERO_STREAMS_TIMEOUT.min(timeout.duration), response.as_mut()).await {
+        Ok(response) => Some(response),
+        Err(_) => tokio::select! {
+            biased;
+            response = timeout.run(response) => response,
+            () = connection.wait_until_stalled(last_stream_id) => {
+                tracing::debug!("upstream allows no concurrent HTTP/2 streams");
+                None
+            }
+        },
+    };
+
+    if response.is_some() {
+        connection.on_response();
+    }
+
+    match response {
+        Some(Ok(response)) => Ok(response.into()),
+        Some(Err(Http2SendError::Unsent(request))) => Err(SendError::Unsent(request)),
+        Some(Err(Http2SendError::Failed(error))) => {
+            log_cause!(&error, "upstream HTTP/2 request failed");
+            if is_out_of_memory(&error) {
+                return Err(SendError::Failed(Reason::LimitMemory, None));
+            }
+            Err(ExchangeFailureKind::from_h2(&error).into_send_failure(copy.take(), attempt.was_idle))
+        }
+        Some(Err(Http2SendError::UnexpectedUpgrade)) => {
+            let (reason, detail) = rejection_reason(RejectReason::UnsolicitedUpgrade);
+            Err(SendError::Failed(reason, detail))
+        }
+        None => Err(SendError::Failed(Reason::UpstreamTimeout, None)),
+    }
+}

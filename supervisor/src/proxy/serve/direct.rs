@@ -1,0 +1,215 @@
+//! The direct path: forwards HTTP/1.1 to HTTP/1.1 on the client connection's task, without hyper.
+//!
+//! Converting each message to hyper's types and passing it between two tasks costs more than all checks together. This
+//! path differs only in how it reads and writes messages. It shares [`ProxySide::prepare`] and [`copy::forward`].
+//!
+//! A request that needs more, because of its head or its rule, is left in the stream for hyper.
+
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::task::{Context, Poll, ready};
+
+use http::{HeaderValue, Method, header};
+use hyper::body::Body;
+use nova_audit::Reason;
+use nova_framing::direct::{NextRequest, RequestHead, ResponseHead};
+use tokio::io::AsyncWrite;
+use tracing::Instrument;
+
+use super::unserved::UnservedGuard;
+use super::{CallState, ErrorResponder, PrepareError, PreparedRequest, ProxySide, is_last_response};
+use crate::audit::Record;
+use crate::conn::body::{InboundBody, ResponseBody};
+use crate::conn::direct::{DirectBody, DirectConnection};
+use crate::dial::{DirectRequest, Selection};
+use crate::protocol::message::Message;
+use crate::proxy::copy;
+
+type DirectResponse = Message<ResponseHead, ResponseBody>;
+
+/// Serves the requests of one client connection.
+pub(super) struct DirectServer<'a, S> {
+    side: &'a S,
+    call: &'a CallState,
+    client: &'a Rc<DirectConnection>,
+    is_shutting_down: Cell<bool>,
+}
+
+/// The reason why [`DirectServer::serve`] has returned.
+pub(super) enum Exit {
+    Closed,
+    /// The stream is at the start of a request for hyper.
+    NeedsHyper,
+}
+
+impl<'a, S: ProxySide> DirectServer<'a, S> {
+    pub(super) fn new(side: &'a S, call: &'a CallState, client: &'a Rc<DirectConnection>) -> Self {
+        Self { side, call, client, is_shutting_down: Cell::new(false) }
+    }
+
+    /// Makes [`Self::serve`] close the connection as soon as it is idle.
+    pub(super) fn graceful_shutdown(&self) {
+        self.is_shutting_down.set(true);
+    }
+
+    /// Serves requests. On an error, the connection must be dropped without a shutdown.
+    pub(super) async fn serve(&self) -> io::Result<Exit> {
+        loop {
+            let head = match poll_fn(|cx| self.poll_request(cx)).await? {
+                NextRequest::Head(head) => head,
+                NextRequest::Unsupported => return Ok(Exit::NeedsHyper),
+                NextRequest::Closed => break,
+            };
+
+            let mut exchange = pin!(self.exchange(head));
+            match poll_fn(|cx| self.poll_exchange(cx, exchange.as_mut())).await? {
+                None => {}
+                Some(Exit::NeedsHyper) => return Ok(Exit::NeedsHyper),
+                Some(Exit::Closed) => break,
+            }
+        }
+
+        poll_fn(|cx| Pin::new(self.client.get()?.io_mut()).poll_shutdown(cx)).await?;
+        Ok(Exit::Closed)
+    }
+
+    fn poll_request(&self, cx: &mut Context<'_>) -> Poll<io::Result<NextRequest>> {
+        if self.is_shutting_down.get() {
+            return Poll::Ready(Ok(NextRequest::Closed));
+        }
+
+        self.client.get()?.poll_request(cx)
+    }
+
+    /// Polls `exchange`, and fails if the client disconnects first.
+    fn poll_exchange<T>(
+        &self,
+        cx: &mut Context<'_>,
+        exchange: Pin<&mut impl Future<Output = io::Result<T>>>,
+    ) -> Poll<io::Result<T>> {
+        if let Poll::Ready(result) = exchange.poll(cx) {
+            return Poll::Ready(result);
+        }
+
+        let error = ready!(self.client.get()?.poll_disconnect(cx));
+        self.call.in_flight.abort(Reason::Reset);
+        Poll::Ready(Err(error))
+    }
+
+    /// Serves one request. Returns `None` if another may follow.
+    async fn exchange(&self, head: RequestHead) -> io::Result<Option<Exit>> {
+        let side = self.side;
+        let pending = UnservedGuard::new(side, self.call, &head.method);
+        side.audit().throttle(side.spec(), side.client_addr(), head.uri.path()).await;
+        pending.disarm();
+
+        let is_head = head.method == Method::HEAD;
+        let body = InboundBody::Direct(DirectBody::new(self.client)?);
+        let response = match side.prepare(head, body, self.call) {
+            Ok(prepared) => {
+                self.client.get()?.accept_request();
+                self.forward(prepared).await?
+            }
+            Err(PrepareError::Denied(denial)) => {
+                self.client.get()?.accept_request();
+                side.audit().throttle_denial(&side.spec().pod_uid).await;
+                Message::from(*denial)
+            }
+            Err(PrepareError::NeedsHyper | PrepareError::Deferred(_)) => return Ok(Some(Exit::NeedsHyper)),
+        };
+
+        self.respond(response, is_head).await?;
+
+        let client = self.client.get()?;
+        let is_last = !client.is_persistent() || client.is_reading_body();
+        Ok(is_last.then_some(Exit::Closed))
+    }
+
+    /// Returns the upstream's response, or an error response if forwarding fails.
+    async fn forward(&self, prepared: PreparedRequest<DirectRequest>) -> io::Result<DirectResponse> {
+        let PreparedRequest { permit, forward, record, error_format, summary, .. } = prepared;
+        let meter = Rc::clone(&forward.meter);
+        let span = record.span();
+
+        let connect = async |selection: &Selection, ticket, record: &mut Record| {
+            self.side.connect(&permit, selection, ticket, record).await
+        };
+        let mut forwarding = pin!(copy::forward(forward, record, false, connect));
+        let forwarding = poll_fn(|cx| {
+            let polled = forwarding.as_mut().poll(cx);
+            self.send_interims(cx)?;
+            polled.map(io::Result::Ok)
+        });
+
+        let response = match forwarding.instrument(span).await? {
+            Ok((response, _)) => response,
+            Err((record, reason)) => {
+                let errors = ErrorResponder { error_format, summary };
+                errors.respond_to_failure(self.call, record, reason, &meter).map_err(io::Error::other)?.into()
+            }
+        };
+
+        if is_last_response(self.side, response.head.status, &response.body, &meter) {
+            self.call.close_after_response();
+        }
+        Ok(response)
+    }
+
+    /// Writes as much of the interim responses as the client takes. The rest precedes the final response.
+    fn send_interims(&self, cx: &mut Context<'_>) -> io::Result<()> {
+        let mut client = self.client.get()?;
+        while let Some(interim) = self.call.in_flight.interims().pop() {
+            client.queue_interim(&interim.into_parts().0.into());
+        }
+
+        match client.poll_flush(cx) {
+            Poll::Ready(result) => result,
+            Poll::Pending => Ok(()),
+        }
+    }
+
+    /// Sends a response, and the rest of its request if the upstream has responded early.
+    async fn respond(&self, response: DirectResponse, is_head: bool) -> io::Result<()> {
+        let Message { head, mut body } = response;
+        let mut upload = body.take_upload();
+        self.queue_head(head, &body, is_head, upload.is_some())?;
+
+        let mut body = Some(body);
+        let sending = poll_fn(|cx| {
+            upload.take_if(|upload| upload.poll(cx).is_ready());
+            self.client.poll_send(cx, &mut body)
+        });
+        sending.await.inspect_err(|_| self.call.in_flight.abort(Reason::Reset))?;
+
+        if let Some(mut upload) = upload {
+            poll_fn(|cx| upload.poll_after_response(cx)).await;
+            self.client.get()?.discard_buffered_body();
+        }
+        Ok(())
+    }
+
+    fn queue_head(
+        &self,
+        mut head: ResponseHead,
+        body: &ResponseBody,
+        is_head: bool,
+        is_uploading: bool,
+    ) -> io::Result<()> {
+        let mut client = self.client.get()?;
+        if !is_uploading {
+            client.discard_buffered_body();
+        }
+
+        let has_unread_body = !is_uploading && client.is_reading_body();
+        let is_ending = self.is_shutting_down.get() || self.side.accepted_during_drain() || !client.is_persistent();
+        if has_unread_body || is_ending || self.call.should_close(head.status) {
+            head.fields_mut().insert(&header::CONNECTION, &HeaderValue::from_static("close"));
+        }
+
+        client.queue_response(head, body.size_hint().exact(), is_head);
+        Ok(())
+    }
+}

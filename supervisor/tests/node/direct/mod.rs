@@ -1,0 +1,177 @@
+//! The direct HTTP/1.1 path, and the points where it meets hyper.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::sync::atomic::Ordering;
+use std::sync::mpsc;
+use std::time::Duration;
+
+use nova_testkit::differential::{Comparison, Input};
+use nova_testkit::{
+    GuestStream, Node, NodeOptions, POD_A, POD_X, TIMEOUT, Upstream, issue_cert, read_head, read_raw_head,
+    read_request, read_response, wait_until, workspace_root,
+};
+use serde_json::json;
+
+const DIRECT: &str = "GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n";
+const THROUGH_HYPER: &str = "GET /v1/orders/2 HTTP/1.1\r\nHost: a\r\nTE: trailers\r\n\r\n";
+const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
+
+/// hyper groups fields by name, so they keep this order only on the direct path.
+const INTERLEAVED: &str = "A: 1\r\nB: 2\r\nA: 3\r\n";
+
+fn start() -> Node {
+    Node::start_with(NodeOptions { workers: 1, ..NodeOptions::default() })
+}
+
+/// Responds to each request with its head.
+fn echo_heads(mut link: GuestStream) {
+    while let Ok(head) = read_raw_head(&mut link) {
+        link.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{head}", head.len()));
+    }
+}
+
+#[test]
+fn paths_agree_on_seeds() {
+    let mut comparison = Comparison::start();
+    for entry in fs::read_dir(workspace_root().join("tests/fuzz/seeds/http1_paths")).unwrap() {
+        let seed = fs::read(entry.unwrap().path()).unwrap();
+        assert!(comparison.check(&Input::parse(&seed)) > 0, "{}", seed.escape_ascii());
+    }
+}
+
+#[test]
+fn workload_calls_are_direct_unless_disabled() {
+    for (setting, is_direct) in [("on", true), ("off", false)] {
+        let node =
+            Node::start_with(NodeOptions { env: vec![("NOVA_DIRECT_HTTP1", setting)], ..NodeOptions::default() });
+        node.guest(POD_A).serve(|link, _| echo_heads(link));
+
+        let request = format!("GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: a\r\n{INTERLEAVED}\r\n");
+        let response = node.connect_proxy(POD_X).round_trip(request);
+        assert_eq!((response.status, response.text().contains(INTERLEAVED)), (200, is_direct), "{response:?}");
+    }
+}
+
+#[test]
+fn paths_share_upstream_connection() {
+    let node = start();
+    let svid = node.svid("x");
+    let [mut direct, mut hyper] = [(); 2].map(|()| node.connect_mtls(Some(&svid), nova_testkit::HTTPS_PORT).unwrap());
+
+    for _ in 0..3 {
+        assert_eq!(direct.round_trip(DIRECT).status, 200);
+        assert_eq!(hyper.round_trip(THROUGH_HYPER).status, 200);
+    }
+    assert_eq!(node.guest(POD_A).app.connections.load(Ordering::SeqCst), 1);
+}
+
+#[test]
+fn handed_over_request_has_one_record() {
+    let node = start();
+    let plain = Upstream::http(&node.addr(80, 8080));
+    let secure = Upstream::https(&node.addr(80, 9443), &issue_cert(&node.web_ca, "spiffe://web/api", "api.test"));
+
+    let post = |url: &str| format!("POST {url} HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nhello");
+    let urls = ["http://plain.test:8080/1", "http://api.test:9443/v1/2", "http://plain.test:8080/3"];
+    let mut client = node.connect_proxy(POD_X);
+    client.send(urls.map(post).concat());
+    assert_eq!(urls.map(|_| read_response(&mut client).unwrap().status), [200; 3]);
+
+    let records = node.expect_records(3, &[("kind", "request")]);
+    assert!(records.iter().all(|record| record["verdict"] == "allow" && record["bytes_in"] == 5), "{records:?}");
+    assert_eq!((plain.received().len(), secure.received().len()), (2, 1));
+}
+
+#[test]
+fn partial_head_survives_change_of_path() {
+    let node = start();
+    node.guest(POD_A).serve(|link, _| echo_heads(link));
+    let mut client = node.connect_https();
+    assert_eq!(client.round_trip(THROUGH_HYPER).status, 200);
+
+    wait_until("hyper releases the connection within a head", || {
+        client.send(format!("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n{INTERLEAVED}C:"));
+        std::thread::sleep(Duration::from_millis(1200));
+
+        let head = client.round_trip(" 4\r\n\r\n").text();
+        assert!(["A: 1", "B: 2", "C: 4"].iter().all(|field| head.contains(field)), "{head}");
+        head.contains(INTERLEAVED)
+    });
+}
+
+#[test]
+fn discards_late_response_on_idle_connection() {
+    let node = start();
+    let (links, first_link) = mpsc::channel();
+    node.guest(POD_A).serve(move |mut link, _| {
+        while read_request(&mut link).is_ok() {
+            link.send(OK);
+            links.send(link.duplicate()).unwrap();
+        }
+    });
+
+    let mut client = node.connect_https();
+    assert_eq!(client.round_trip(DIRECT).text(), "ok");
+    first_link.recv_timeout(TIMEOUT).unwrap().send("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nlate");
+
+    assert_eq!(client.round_trip(DIRECT).text(), "ok");
+}
+
+#[test]
+fn uploads_while_response_is_blocked() {
+    const LEN: usize = 16 << 20;
+
+    let node = start();
+    node.guest(POD_A).serve(|mut link, _| {
+        let Ok(_) = read_head(&mut link) else { return };
+        let mut writer = link.duplicate();
+        std::thread::spawn(move || {
+            writer.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {LEN}\r\n\r\n"));
+            writer.send(vec![b'r'; LEN]);
+        });
+        link.read_exact(&mut vec![0; LEN]).unwrap();
+    });
+
+    // This client reads nothing until it has sent everything.
+    let mut client = node.connect_https();
+    client.send(format!("PUT /v1/orders/1 HTTP/1.1\r\nHost: a\r\nContent-Length: {LEN}\r\n\r\n"));
+    client.write_all(&vec![b'q'; LEN]).unwrap();
+    assert_eq!(client.read_response().unwrap().body.len(), LEN);
+}
+
+#[test]
+fn finishes_upload_after_early_response() {
+    let node = start();
+    let (sender, bodies) = mpsc::channel();
+    node.guest(POD_A).serve(move |mut link, _| {
+        let Ok(_) = read_head(&mut link) else { return };
+        link.send(OK);
+
+        let mut body = [0; 10];
+        if link.read_exact(&mut body).is_ok() {
+            sender.send(body).unwrap();
+        }
+    });
+
+    let mut client = node.connect_https();
+    assert_eq!(
+        client.round_trip("PUT /v1/orders/1 HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\nfirst").status,
+        200
+    );
+
+    client.send("-last");
+    assert_eq!(&bodies.recv_timeout(TIMEOUT).unwrap(), b"first-last");
+    assert_eq!(client.round_trip(DIRECT).status, 200);
+}
+
+#[test]
+fn filters_apply_to_plaintext() {
+    let node = Node::start_with(NodeOptions::default().edit_rule("x-to-plain", json!({"app_credentials": "deny"})));
+    let upstream = Upstream::http(&node.addr(80, 8080));
+
+    let get = |fields: &str| format!("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n{fields}\r\n");
+    assert_eq!(node.connect_proxy(POD_X).round_trip(get("Authorization: Bearer own\r\n")).status, 403);
+    assert_eq!(node.connect_proxy(POD_X).round_trip(get("")).status, 200);
+    assert_eq!(upstream.received().len(), 1);
+}
