@@ -163,11 +163,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Resolves if a server closes the connection or sends anything, although no response is due.
     pub fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.is_persistent {
-            let _ = ready!(self.poll_fill(cx));
-            self.is_persistent = false;
-        }
-
+        let _ = ready!(self.poll_fill(cx));
+        self.is_persistent = false;
         Poll::Ready(())
     }
 

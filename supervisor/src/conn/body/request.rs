@@ -28,6 +28,9 @@ use crate::protocol::headers::strip_trailers;
 /// How long an oversized body is read and discarded. Most clients read no response until they have sent all of it.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// A callback that receives the number of bytes forwarded.
+type CloseCallback = Box<dyn FnOnce(u64)>;
+
 /// Progress of a request body, shared with the task that awaits the response.
 #[derive(Default)]
 pub(crate) struct RequestBodyMeter {
@@ -39,6 +42,9 @@ pub(crate) struct RequestBodyMeter {
     last_progress: Cell<Option<Instant>>,
     rejection: Cell<Option<RejectReason>>,
     continue_signal: OnceCell<ContinueSignal>,
+    /// Whether the body still exists, so that more of it may be forwarded.
+    is_open: Cell<bool>,
+    on_close: Cell<Option<CloseCallback>>,
 }
 
 impl RequestBodyMeter {
@@ -59,6 +65,16 @@ impl RequestBodyMeter {
         if let Some(signal) = self.continue_signal.get() {
             signal.abandon();
         }
+    }
+
+    /// Returns whether more of the body may be forwarded.
+    pub(super) fn is_uploading(&self) -> bool {
+        self.is_open.get() && !self.is_done() && !self.is_aborted()
+    }
+
+    /// Sets the callback for the end of a body that [is uploading](Self::is_uploading).
+    pub(super) fn on_close(&self, callback: CloseCallback) {
+        self.on_close.set(Some(callback));
     }
 
     /// Returns whether the entire body has been forwarded.
@@ -280,6 +296,8 @@ impl RequestBody {
     }
 
     fn metered(inner: InboundBody, meter: &Rc<RequestBodyMeter>, rules: Option<BodyRules>) -> Self {
+        meter.is_open.set(true);
+
         let meter = Rc::clone(meter);
         let paced = PacedBody::new(rules);
         let body = MeteredBody { inner, meter, paced, signer: None, continue_wait: None, keeps_trailers: true };
@@ -427,6 +445,15 @@ impl MeteredBody {
         self.meter.done.set(finished && !failed);
         self.meter.aborted.set(failed);
         Poll::Ready(frame)
+    }
+}
+
+impl Drop for MeteredBody {
+    fn drop(&mut self) {
+        self.meter.is_open.set(false);
+        if let Some(callback) = self.meter.on_close.take() {
+            callback(self.meter.bytes());
+        }
     }
 }
 

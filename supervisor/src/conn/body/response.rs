@@ -27,6 +27,8 @@ use crate::protocol::headers::strip_trailers;
 #[derive(Default)]
 pub(crate) struct InFlight {
     active: Cell<bool>,
+    /// Number of exchanges started so far.
+    exchanges: Cell<u64>,
     abort_reason: Cell<Option<Reason>>,
     response_rules: Option<BodyRules>,
     interims: InterimResponses,
@@ -46,6 +48,7 @@ impl InFlight {
 
     pub(crate) fn start(&self) {
         self.active.set(true);
+        self.exchanges.update(|count| count + 1);
         self.interims.reset();
     }
 
@@ -54,12 +57,12 @@ impl InFlight {
         &self.interims
     }
 
-    /// Marks the end of an exchange that had no upstream response.
+    /// Marks the end of an exchange.
     pub(crate) fn end(&self) {
         self.active.set(false);
     }
 
-    /// Returns whether a response is still in progress.
+    /// Returns whether an exchange is still in progress.
     pub(crate) fn is_active(&self) -> bool {
         self.active.get()
     }
@@ -110,6 +113,8 @@ pub(crate) struct ForwardedBody {
     inner: Option<UpstreamBody>,
     /// Whether the client receives only the response head.
     is_bodiless: bool,
+    /// Whether the upstream uses HTTP/1, where an upload can outlast the response indefinitely.
+    is_http1: bool,
     request: Rc<RequestBodyMeter>,
     bytes: u64,
     record: Option<SentRecord>,
@@ -142,6 +147,7 @@ impl ForwardedBody {
     ) -> Box<Self> {
         let paced = PacedBody::new(in_flight.response_rules.clone());
         Box::new(Self {
+            is_http1: !matches!(inner, UpstreamBody::Http2(_)),
             inner: Some(inner),
             is_bodiless,
             request,
@@ -280,10 +286,16 @@ impl ForwardedBody {
 
     fn finish(&mut self, close: Reason) {
         let Some(mut record) = self.record.take() else { return };
-        self.in_flight.active.set(false);
         self.request.on_response_end();
-        record.add_bytes(self.request.bytes(), self.bytes);
+        record.add_bytes(0, self.bytes);
         record.set_close_reason(close);
+
+        if close == Reason::Done && self.is_http1 && self.request.is_uploading() {
+            return self.finish_with_upload(record);
+        }
+
+        self.in_flight.end();
+        record.add_bytes(self.request.bytes(), 0);
 
         // If the response finished before the request, unsent request bytes remain and the connection cannot be reused.
         if close == Reason::Done
@@ -292,6 +304,23 @@ impl ForwardedBody {
         {
             upstream.return_to_pool();
         }
+    }
+
+    /// Keeps the exchange open until its request ends. Otherwise a server that responds at once would receive a body
+    /// that is neither counted nor revocable.
+    fn finish_with_upload(&self, mut record: SentRecord) {
+        let in_flight = Rc::clone(&self.in_flight);
+        let exchange = in_flight.exchanges.get();
+
+        self.request.on_close(Box::new(move |bytes| {
+            record.add_bytes(bytes, 0);
+            record.set_close_reason(in_flight.aborted_by().unwrap_or(Reason::Done));
+
+            // hyper can start the next request before it has forwarded the end of this one.
+            if in_flight.exchanges.get() == exchange {
+                in_flight.end();
+            }
+        }));
     }
 }
 

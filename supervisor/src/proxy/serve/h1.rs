@@ -297,7 +297,9 @@ pub(super) async fn handle_request<S: ProxySide>(
     pending: UnservedGuard<'_, S>,
     inserts: &InsertQueue,
 ) -> Result<Response<ResponseBody>, NoResponseError> {
-    side.audit().throttle(side.spec(), side.client_addr(), request.uri().path()).await;
+    if !call.has_handed_over() {
+        side.audit().throttle(side.spec(), side.client_addr(), request.uri().path()).await;
+    }
     pending.disarm();
 
     if request.method() == Method::CONNECT

@@ -1,15 +1,14 @@
 //! The direct HTTP/1.1 path, and the points where it meets hyper.
 
 use std::fs;
-use std::io::{Read, Write};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc;
 use std::time::Duration;
 
 use nova_testkit::differential::{Comparison, Input};
 use nova_testkit::{
-    GuestStream, Node, NodeOptions, POD_A, POD_X, TIMEOUT, Upstream, issue_cert, read_head, read_raw_head,
-    read_request, read_response, wait_until, workspace_root,
+    GuestStream, Node, NodeOptions, POD_A, POD_X, TIMEOUT, Upstream, issue_cert, read_raw_head, read_request,
+    read_response, wait_until, workspace_root,
 };
 use serde_json::json;
 
@@ -116,53 +115,6 @@ fn discards_late_response_on_idle_connection() {
     first_link.recv_timeout(TIMEOUT).unwrap().send("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nlate");
 
     assert_eq!(client.round_trip(DIRECT).text(), "ok");
-}
-
-#[test]
-fn uploads_while_response_is_blocked() {
-    const LEN: usize = 16 << 20;
-
-    let node = start();
-    node.guest(POD_A).serve(|mut link, _| {
-        let Ok(_) = read_head(&mut link) else { return };
-        let mut writer = link.duplicate();
-        std::thread::spawn(move || {
-            writer.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {LEN}\r\n\r\n"));
-            writer.send(vec![b'r'; LEN]);
-        });
-        link.read_exact(&mut vec![0; LEN]).unwrap();
-    });
-
-    // This client reads nothing until it has sent everything.
-    let mut client = node.connect_https();
-    client.send(format!("PUT /v1/orders/1 HTTP/1.1\r\nHost: a\r\nContent-Length: {LEN}\r\n\r\n"));
-    client.write_all(&vec![b'q'; LEN]).unwrap();
-    assert_eq!(client.read_response().unwrap().body.len(), LEN);
-}
-
-#[test]
-fn finishes_upload_after_early_response() {
-    let node = start();
-    let (sender, bodies) = mpsc::channel();
-    node.guest(POD_A).serve(move |mut link, _| {
-        let Ok(_) = read_head(&mut link) else { return };
-        link.send(OK);
-
-        let mut body = [0; 10];
-        if link.read_exact(&mut body).is_ok() {
-            sender.send(body).unwrap();
-        }
-    });
-
-    let mut client = node.connect_https();
-    assert_eq!(
-        client.round_trip("PUT /v1/orders/1 HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\nfirst").status,
-        200
-    );
-
-    client.send("-last");
-    assert_eq!(&bodies.recv_timeout(TIMEOUT).unwrap(), b"first-last");
-    assert_eq!(client.round_trip(DIRECT).status, 200);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 
 mod connection_auth;
 mod connection_reuse;
+mod early;
 mod expect;
 mod half_closed;
 mod heads;
