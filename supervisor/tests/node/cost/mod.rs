@@ -2,6 +2,7 @@
 //!
 //! `docs/contributing/testing.md` explains how to change a budget.
 
+use std::fmt::Display;
 use std::fs;
 use std::io::{self, Read, Write};
 use std::path::Path;
@@ -35,7 +36,7 @@ struct Cost {
 fn mtls_request() {
     let node = start();
     let mut client = node.connect_https();
-    let budget = Cost { allocations: 47, allocated_bytes: 28_000, syscalls: 4 };
+    let budget = Cost { allocations: 16, allocated_bytes: 5_000, syscalls: 4 };
     assert_cost(&node, &budget, || assert_eq!(client.round_trip(get_order(42)).status, 200));
 }
 
@@ -44,8 +45,20 @@ fn mtls_request() {
 fn uncached_request() {
     let node = start();
     let mut client = node.connect_https();
+
+    // A segment with a dot is not an ID, so no two of these share a decision.
+    let mut files = (1000..).map(|number| format!("{number}.json"));
+    let budget = Cost { allocations: 55, allocated_bytes: 12_000, syscalls: 4 };
+    assert_cost(&node, &budget, || assert_eq!(client.round_trip(get_order(files.next().unwrap())).status, 200));
+}
+
+#[test]
+#[ignore = "needs root and interop tools (strace)"]
+fn request_with_new_id() {
+    let node = start();
+    let mut client = node.connect_https();
     let mut ids = 1000..;
-    let budget = Cost { allocations: 78, allocated_bytes: 33_000, syscalls: 4 };
+    let budget = Cost { allocations: 18, allocated_bytes: 5_500, syscalls: 4 };
     assert_cost(&node, &budget, || assert_eq!(client.round_trip(get_order(ids.next().unwrap())).status, 200));
 }
 
@@ -70,7 +83,7 @@ fn grpc_call() {
     let mut h2 = H2Conn::client(Corked(tls, Vec::new()));
     let mut streams = (1..).step_by(2);
     h2.auto_window_update = false;
-    assert_cost(&node, &Cost { allocations: 50, allocated_bytes: 11_500, syscalls: 4 }, || {
+    assert_cost(&node, &Cost { allocations: 46, allocated_bytes: 10_500, syscalls: 4 }, || {
         let stream = streams.next().unwrap();
         h2.headers(stream, &grpc::head(grpc::GET, &[]), false);
         h2.data(stream, &grpc::message("request"), true);
@@ -84,7 +97,7 @@ fn egress_request() {
     let node = start();
     let _upstream = Upstream::http(&node.addr(80, 8080));
     let mut client = node.connect_proxy(POD_X);
-    let budget = Cost { allocations: 52, allocated_bytes: 28_000, syscalls: 4 };
+    let budget = Cost { allocations: 20, allocated_bytes: 5_000, syscalls: 4 };
     assert_cost(&node, &budget, || assert_eq!(client.round_trip(PROXY_REQUEST).status, 200));
 }
 
@@ -142,7 +155,7 @@ fn idle_clients(node: &Node) -> Vec<TlsClient> {
     clients
 }
 
-fn get_order(id: u32) -> String {
+fn get_order(id: impl Display) -> String {
     format!("GET /v1/orders/{id} HTTP/1.1\r\nHost: a\r\nUser-Agent: test\r\nAccept: */*\r\n\r\n")
 }
 

@@ -94,9 +94,14 @@ fn rejects_encoded_slash_even_in_audit_mode() {
 /// Asserts that the target `sent` reaches the app as `forwarded`, and that policy evaluated the same path.
 #[track_caller]
 fn assert_evaluates_as_forwarded(fixture: &Fixture, sent: &str, forwarded: &str) {
-    fixture.assert_forwards(get(sent, ""), ExpectedRequest::line(&format!("GET {forwarded}")));
     let path = forwarded.split('?').next().unwrap_or_default();
-    let record = fixture.node.expect_record(&[("kind", "request"), ("path", path)]);
+    let fields = [("kind", "request"), ("path", path)];
+
+    // Several targets have the same path.
+    let earlier = fixture.node.audit_matching(|record| nova_testkit::has_fields(record, &fields)).len();
+    fixture.assert_forwards(get(sent, ""), ExpectedRequest::line(&format!("GET {forwarded}")));
+
+    let record = fixture.node.expect_records(earlier + 1, &fields).remove(earlier);
     assert_eq!(decision_input(&record)["path"], path, "{record}");
 }
 

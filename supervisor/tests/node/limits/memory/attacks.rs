@@ -44,7 +44,8 @@ pub(super) const ATTACKS: [Attack; 19] = [
     attack("unterminated head", INGRESS, || [&b"GET /silent HTTP/1.1\r\nHost: a\r\nX: "[..], &[b'y'; 60_000]].concat()),
     attack("pipelined requests with large heads", INGRESS, || http1("GET", "/silent", 60_000, "").repeat(4)),
     attack("pipelined requests with large response heads", INGRESS, || http1("GET", "/head", 0, "").repeat(32)),
-    Attack { connections: 700, ..attack("unread response", INGRESS, || http1("GET", "/endless", 0, "")) },
+    // With small heads, these connections would stay within their source's limit.
+    Attack { connections: 700, ..attack("unread response", INGRESS, || http1("GET", "/endless", 50_000, "")) },
     attack("unread request body", INGRESS, || {
         [http1("POST", "/silent", 0, "Content-Length: 100000000\r\n"), vec![b'x'; 1 << 20]].concat()
     }),
