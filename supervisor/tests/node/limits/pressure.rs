@@ -246,19 +246,21 @@ fn frees_unread_responses_on_close() {
     });
 
     let x = node.svid("x");
+    // Sampled once: when a round ends, its memory is still being returned.
+    let baseline = resident_kib(&node);
+
     // Run twice, because allocators tend to retain more memory after the first peak.
     for _ in 0..2 {
-        let before = resident_kib(&node);
-        let clients: Vec<_> = (0..250)
-            .map(|_| {
-                let mut tls = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
-                tls.send("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
-                tls
-            })
-            .collect();
+        let mut clients = Vec::new();
+        wait_until("enough responses are buffered", || {
+            let mut client = node.connect_mtls(Some(&x), HTTPS_PORT).unwrap();
+            client.send("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
+            clients.push(client);
 
-        wait_until("the responses are buffered", || resident_kib(&node) > before + 40 * MIB);
+            resident_kib(&node) > baseline + 50 * MIB
+        });
+
         drop(clients);
-        wait_until("the buffers are freed", || resident_kib(&node) < before + 25 * MIB);
+        wait_until("the buffers are freed", || resident_kib(&node) < baseline + 25 * MIB);
     }
 }
