@@ -17,6 +17,8 @@ use super::support::{
 const API_HOST: &str = "api.ex.test";
 /// The app's own credential, which must never appear on the wire in plaintext.
 const SECRET: &str = "Authorization: Bearer of-the-app";
+/// The start of a TLS handshake record (RFC 8446, section 5.1).
+const TLS_HANDSHAKE: &str = "\x16\x03";
 
 fn connect_intercepted(node: &Node, name: &str, alpn: &str) -> TunnelTls {
     connect_tls(node, &client_config_with_alpn(&fetch_trust_bundle(node, POD_X).unwrap(), alpn), name).unwrap()
@@ -63,10 +65,17 @@ fn revokes_when_interception_is_removed() {
             assert!(!String::from_utf8_lossy(&received).contains("200 OK"), "{edit}");
         }
 
-        node.expect_records(2, &[("direction", "egress"), ("close", "policy_revoked")]);
+        node.expect_records(2, &[("kind", "connection"), ("direction", "egress"), ("close", "policy_revoked")]);
         let captured = String::from_utf8_lossy(&captured.lock().unwrap()).into_owned();
         assert!(!captured.contains("of-the-app"), "{edit}: {captured:?}");
-        assert_eq!(upstream.accepted(), 0, "{edit}: upstream should not be dialed");
+
+        // Connections are re-authorized in turns, so the request may arrive first. The new rule then decides it, and
+        // allows it only if it leaves over TLS.
+        if edit["tls"] == "none" {
+            assert_eq!(upstream.accepted(), 0, "{edit}: upstream should not be dialed");
+        } else {
+            assert!(captured.is_empty() || captured.starts_with(TLS_HANDSHAKE), "{edit}: {captured:?}");
+        }
     }
 }
 
