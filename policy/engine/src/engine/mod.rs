@@ -33,7 +33,7 @@ use crate::REGO;
 pub use crate::WASM_FILE;
 use crate::data::{EgressTarget, NodeData, SCHEMA};
 use crate::decision::{Decision, DecisionReason};
-use crate::fold::{LiteralIndex, PathFolder};
+use crate::fold::{LiteralIndex, PathKeyEncoder};
 use crate::input::Input;
 use crate::modules::{self, RefusedFunctionError};
 use crate::site::{SiteModuleError, SitePolicy};
@@ -339,11 +339,11 @@ impl Policy {
         self.loaded.has_custom_rego
     }
 
-    /// Returns the folder for all inputs that [differ from `request` only in their path](Input::except_path). Those
+    /// Returns the encoder for all inputs that [differ from `request` only in their path](Input::except_path). Those
     /// with equal keys get the same decision and dial target.
-    pub fn path_folder(&self, request: &Input) -> PathFolder {
-        let folder = self.literals.as_ref().and_then(|literals| literals.folder(self.data(), request));
-        folder.unwrap_or_default()
+    pub fn path_key_encoder(&self, request: &Input) -> PathKeyEncoder {
+        let encoder = self.literals.as_ref().and_then(|literals| literals.encoder(self.data(), request));
+        encoder.unwrap_or_default()
     }
 
     /// Returns the bundle revision, for logs and audit records.

@@ -33,7 +33,7 @@ const ID_PLACEHOLDER: u8 = b'?';
 
 /// A generator of cache keys for requests that differ only in their path. The default folds nothing.
 #[derive(Default)]
-pub struct PathFolder {
+pub struct PathKeyEncoder {
     tables: Option<Vec<Arc<Literals>>>,
 }
 
@@ -51,7 +51,7 @@ struct Literals {
     has_partial_segment: bool,
 }
 
-impl PathFolder {
+impl PathKeyEncoder {
     /// Replaces the contents of `key` with the key of the canonical `path`.
     pub fn write_key(&self, path: &str, key: &mut Vec<u8>) {
         key.clear();
@@ -88,19 +88,19 @@ impl LiteralIndex {
         let mut index = Self { egress: BTreeMap::new(), ingress: BTreeMap::new() };
         for (subject, table) in &data.egress {
             let rules = table.rules().chain(table.groups.values().flatten());
-            index.egress.insert(subject.clone(), Literals::of(rules));
+            index.egress.insert(subject.clone(), Literals::from_rules(rules));
         }
 
         for (subject, ports) in &data.ingress {
-            let ports = ports.iter().map(|(name, table)| (name.clone(), Literals::of(table.rules())));
+            let ports = ports.iter().map(|(name, table)| (name.clone(), Literals::from_rules(table.rules())));
             index.ingress.insert(subject.clone(), ports.collect());
         }
 
         Some(index)
     }
 
-    /// Returns the folder for `request`, or `None` if its path must stay whole.
-    pub(crate) fn folder(&self, data: &NodeData, request: &Input) -> Option<PathFolder> {
+    /// Returns the encoder for `request`, or `None` if its path must stay whole.
+    pub(crate) fn encoder(&self, data: &NodeData, request: &Input) -> Option<PathKeyEncoder> {
         if request.path().is_none() || request.has_readings() || data.find(request.subject()).is_none() {
             return None;
         }
@@ -114,7 +114,7 @@ impl LiteralIndex {
             return None;
         }
 
-        Some(PathFolder { tables: Some(tables) })
+        Some(PathKeyEncoder { tables: Some(tables) })
     }
 
     fn table(&self, subject: &str, request: &Input) -> Option<&Arc<Literals>> {
@@ -126,7 +126,7 @@ impl LiteralIndex {
 }
 
 impl Literals {
-    fn of<'r>(rules: impl Iterator<Item = &'r RuleEntry>) -> Arc<Self> {
+    fn from_rules<'r>(rules: impl Iterator<Item = &'r RuleEntry>) -> Arc<Self> {
         let mut literals = Self::default();
         for rule in rules {
             let paths = rule.exact.keys().chain(&rule.prefix);

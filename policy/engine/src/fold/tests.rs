@@ -30,10 +30,10 @@ fn key(tables: Value, connection: &Input, path: &str) -> String {
 
     let path = CanonicalPath::literal(path.as_bytes()).or(CanonicalPath::parse(path.as_bytes()).ok()).unwrap();
     let index = LiteralIndex::new(&bundle(&[]), &data).unwrap();
-    let folder = index.folder(&data, &connection.request("GET", &path)).unwrap_or_default();
+    let encoder = index.encoder(&data, &connection.request("GET", &path)).unwrap_or_default();
 
     let mut key = Vec::new();
-    folder.write_key(path.path(), &mut key);
+    encoder.write_key(path.path(), &mut key);
     String::from_utf8(key).unwrap()
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use foldhash::fast::RandomState;
 use nova_engine::engine::Policy;
-use nova_engine::fold::PathFolder;
+use nova_engine::fold::PathKeyEncoder;
 use nova_engine::input::{Input, InputTemplate};
 
 use crate::authz::outcome::Evaluation;
@@ -24,7 +24,7 @@ pub(super) struct DecisionTable {
 /// The evaluations of queries that differ only in their path.
 struct QueryGroup {
     first_query: Arc<Input>,
-    folder: PathFolder,
+    encoder: PathKeyEncoder,
     /// Created when an entry first serves a second path.
     template: Option<Box<InputTemplate>>,
     /// Each entry has the input of its latest hit, so that a repeated request is not hashed again for its record.
@@ -40,7 +40,7 @@ impl DecisionTable {
         let hash = self.groups.hasher().hash_one(query.except_path());
         let group = self.groups.get_mut(&hash).filter(|group| group.covers(query))?;
 
-        group.folder.write_key(query.path().unwrap_or_default(), &mut self.key);
+        group.encoder.write_key(query.path().unwrap_or_default(), &mut self.key);
         let entry = group.by_path.get_mut(self.key.as_slice())?;
 
         if entry.input.path() != query.path() {
@@ -59,7 +59,7 @@ impl DecisionTable {
             return;
         }
 
-        group.folder.write_key(query.path().unwrap_or_default(), &mut self.key);
+        group.encoder.write_key(query.path().unwrap_or_default(), &mut self.key);
         if group.by_path.insert(self.key.as_slice().into(), evaluation.clone()).is_none() {
             self.len += 1;
         }
@@ -69,7 +69,7 @@ impl DecisionTable {
 impl QueryGroup {
     fn new(policy: &Policy, query: &Input, input: &Arc<Input>) -> Self {
         let first_query = if **input == *query { Arc::clone(input) } else { Arc::new(query.clone()) };
-        Self { first_query, folder: policy.path_folder(input), template: None, by_path: HashMap::default() }
+        Self { first_query, encoder: policy.path_key_encoder(input), template: None, by_path: HashMap::default() }
     }
 
     fn covers(&self, query: &Input) -> bool {
