@@ -82,6 +82,7 @@ impl MemoryOwner {
     }
 
     /// Returns the number of bytes currently charged to this owner, including block headers.
+    #[inline]
     pub fn bytes(&self) -> usize {
         // SAFETY: the counter lives at least as long as the owner.
         let committed = unsafe { self.0.as_ref() }.0.load(Ordering::Relaxed) - OWNER_BIAS;
@@ -124,6 +125,7 @@ unsafe fn run_with_owner<T>(owner: *const ByteCounter, f: impl FnOnce() -> T) ->
     /// Restores the previous owner on drop, including during unwinding.
     struct RestoreGuard(*const ByteCounter);
     impl Drop for RestoreGuard {
+        #[inline]
         fn drop(&mut self) {
             // SAFETY: the enclosing call for the previous owner is still running, and that owner outlives it.
             unsafe { swap_owner(self.0) };
@@ -139,6 +141,7 @@ unsafe fn run_with_owner<T>(owner: *const ByteCounter, f: impl FnOnce() -> T) ->
 ///
 /// # Safety
 /// `owner` must be null or the counter of an owner that lives until the next call on this thread.
+#[inline]
 unsafe fn swap_owner(owner: *const ByteCounter) -> *const ByteCounter {
     let (previous, pending) = THREAD_STATE.with(|state| (state.owner.replace(owner), state.pending.take()));
     // SAFETY: by the contract of the previous call, `previous` is null or its owner is still alive.
@@ -168,6 +171,7 @@ unsafe fn record_delta(owner: *const ByteCounter, delta: isize) {
 ///
 /// # Safety
 /// Same as [`record_delta`].
+#[inline]
 unsafe fn commit_delta(owner: *const ByteCounter, delta: isize) {
     if owner.is_null() || delta == 0 {
         return;

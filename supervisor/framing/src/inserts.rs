@@ -44,6 +44,7 @@ impl InsertQueue {
         });
     }
 
+    #[inline]
     pub(crate) fn has_pending(&self) -> bool {
         self.0.has_pending.load(Relaxed)
     }

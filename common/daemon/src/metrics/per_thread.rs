@@ -6,6 +6,7 @@ use std::ops::AddAssign;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use foldhash::fast::RandomState;
 use thread_local::ThreadLocal;
 
 use super::histogram::{Buckets, Histogram};
@@ -17,7 +18,7 @@ const DECISION_BUCKETS: Buckets = Buckets([1, 5, 10, 25, 50, 100, 250, 500, 1_00
 /// Per-thread counters of type `V`, keyed by workload and by a bounded label set `L`.
 pub struct WorkloadCounters<L: Send, V: Send>(ThreadLocal<Shard<ByWorkload<L, V>>>);
 
-type ByWorkload<L, V> = HashMap<Box<str>, HashMap<L, V>>;
+type ByWorkload<L, V> = HashMap<Box<str>, HashMap<L, V, RandomState>, RandomState>;
 
 impl<L: Send, V: Send> Default for WorkloadCounters<L, V> {
     fn default() -> Self {

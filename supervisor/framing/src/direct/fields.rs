@@ -16,13 +16,17 @@ pub struct Fields {
     /// The received section, followed by the names and values that were set later.
     bytes: Vec<u8>,
     spans: Vec<FieldSpan>,
+    /// The [`length_bit`] of every name. Most lookups are for absent fields, and this spares them the search.
+    name_lengths: u64,
 }
 
 impl Fields {
     pub(super) fn from_section(section: &[u8], spans: Vec<FieldSpan>) -> Self {
         let mut bytes = Vec::with_capacity(section.len() + SPARE_BYTES);
         bytes.extend_from_slice(section);
-        Self { bytes, spans }
+
+        let name_lengths = spans.iter().fold(0, |bits, span| bits | length_bit(span.name.len()));
+        Self { bytes, spans, name_lengths }
     }
 
     /// Returns the names and the trimmed values.
@@ -43,6 +47,7 @@ impl Fields {
     }
 
     /// Returns whether some field has this name.
+    #[inline]
     pub fn contains(&self, name: &str) -> bool {
         self.find(name, 0).is_some()
     }
@@ -60,12 +65,15 @@ impl Fields {
 
         let name = self.store(name.as_bytes());
         to_title_case(&mut self.bytes[name.clone()]);
-        self.spans.push(FieldSpan { name, value });
+        self.push(FieldSpan { name, value });
     }
 
     /// Removes the fields with this name.
+    #[inline]
     pub fn remove(&mut self, name: &str) {
-        self.remove_from(name, 0);
+        if let Some(first) = self.find(name, 0) {
+            self.remove_from(name, first);
+        }
     }
 
     /// Keeps only the fields whose name satisfies `keep`.
@@ -106,8 +114,18 @@ impl Fields {
         start..self.bytes.len()
     }
 
+    fn push(&mut self, span: FieldSpan) {
+        self.name_lengths |= length_bit(span.name.len());
+        self.spans.push(span);
+    }
+
     /// Returns the index of the first field with this name, starting at the index `from`.
+    #[inline]
     fn find(&self, name: &str, from: usize) -> Option<usize> {
+        if self.name_lengths & length_bit(name.len()) == 0 { None } else { self.search(name, from) }
+    }
+
+    fn search(&self, name: &str, from: usize) -> Option<usize> {
         let has_name = |span: &FieldSpan| {
             span.name.end - span.name.start == name.len() && self.text(&span.name).eq_ignore_ascii_case(name.as_bytes())
         };
@@ -128,7 +146,7 @@ impl From<&HeaderMap> for Fields {
         for (name, value) in map {
             let name = fields.store(name.as_str().as_bytes());
             let value = fields.store(value.as_bytes());
-            fields.spans.push(FieldSpan { name, value });
+            fields.push(FieldSpan { name, value });
         }
 
         fields
@@ -140,6 +158,11 @@ impl fmt::Debug for Fields {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_list().entries(self.iter().map(|(name, _)| String::from_utf8_lossy(name))).finish()
     }
+}
+
+#[inline]
+fn length_bit(len: usize) -> u64 {
+    1 << (len % 64)
 }
 
 fn to_title_case(name: &mut [u8]) {
