@@ -16,6 +16,7 @@ mod registry;
 pub(crate) mod reply;
 mod target;
 mod timer;
+pub(crate) mod write_batch;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

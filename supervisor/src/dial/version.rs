@@ -9,7 +9,7 @@ use crate::protocol::message::Headers;
 
 /// Converts to HTTP/1.1, with the authority in `Host` and an origin-form target.
 pub(super) fn to_http1<B: Body>(request: &mut Request<B>) -> Result<(), Reason> {
-    BodyFraming::of(request.method(), request.body()).set_http1_headers(request.headers_mut());
+    BodyFraming::new(request.method(), request.body()).set_http1_headers(request.headers_mut());
     let Some(authority) = request.uri().authority() else { return Ok(()) };
     let host = HeaderValue::from_str(authority.as_str()).map_err(|_| Reason::BadDestination)?;
     let target = request.uri().path_and_query().cloned().unwrap_or_else(|| PathAndQuery::from_static("/"));
@@ -31,7 +31,7 @@ pub(super) fn to_http2<B: Body>(request: &mut Request<B>, scheme: &Scheme) -> Re
         parts.authority = Some(Authority::try_from(host.as_bytes()).map_err(|_| Reason::BadDestination)?);
     }
 
-    BodyFraming::of(request.method(), request.body()).set_content_length(request.headers_mut());
+    BodyFraming::new(request.method(), request.body()).set_content_length(request.headers_mut());
 
     // An earlier attempt over HTTP/1.1 may have added these framing headers.
     request.headers_mut().remove(header::CONNECTION);
@@ -52,7 +52,7 @@ pub(super) struct BodyFraming {
 }
 
 impl BodyFraming {
-    pub(super) fn of(method: &Method, body: &impl Body) -> Self {
+    pub(super) fn new(method: &Method, body: &impl Body) -> Self {
         let is_unexpected = matches!(*method, Method::GET | Method::HEAD | Method::DELETE | Method::OPTIONS);
         Self {
             length: body.size_hint().exact(),

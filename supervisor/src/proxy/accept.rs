@@ -17,6 +17,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::{Builder, LocalOptions};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::conn::write_batch;
 use crate::endpoint::port::{OpenPort, PortStage};
 use crate::endpoint::{AcceptPermit, AcceptorGuard, Admission, Endpoint, EndpointStage};
 use crate::net::listen::BACKLOG as LISTEN_BACKLOG;
@@ -25,8 +26,8 @@ use crate::net::listen::BACKLOG as LISTEN_BACKLOG;
 /// stuck. Connections that do not fit are closed.
 const JOB_QUEUE_CAPACITY: usize = 4096;
 /// I/O events that a worker takes from the kernel at once. A request passes between several tasks, and behind Tokio's
-/// default of 1,024 others, its state would leave the CPU's cache at every step.
-const MAX_IO_EVENTS: usize = 16;
+/// default of 1,024 others, its state would leave the CPU's cache at every step. With fewer, write batches are too small.
+const MAX_IO_EVENTS: usize = 64;
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between calls to [`Service::tick`].
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
@@ -227,7 +228,9 @@ fn run<S: Service>(
             }
         };
 
+        tokio::task::spawn_local(write_batch::run());
         let _ = started.send(Ok(()));
+
         let mut tick = tokio::time::interval(TICK_INTERVAL);
         let mut idle_ticks = 0;
         loop {
@@ -246,7 +249,8 @@ fn run<S: Service>(
                 _ = tick.tick() => {
                     service.tick();
 
-                    let is_idle = runtime.metrics().num_alive_tasks() == 0 && service.is_idle();
+                    // The task of the write batch always exists.
+                    let is_idle = runtime.metrics().num_alive_tasks() <= 1 && service.is_idle();
                     idle_ticks = if is_idle { TICKS_BEFORE_IDLE.min(idle_ticks + 1) } else { 0 };
                     if idle_ticks == TICKS_BEFORE_IDLE {
                         tick.reset_after(IDLE_TICK_INTERVAL);

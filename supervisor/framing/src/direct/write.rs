@@ -103,6 +103,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.output.data.is_empty() && self.output.suffix.is_empty()
     }
 
+    /// Returns whether output is queued, but at most 8 KiB.
+    pub fn has_small_output(&self) -> bool {
+        self.output.needs_flush && self.has_capacity() && self.output.buffer.len() <= MAX_COPIED_LEN
+    }
+
     /// Queues a part of the body.
     pub fn queue_data(&mut self, data: Bytes) {
         // An empty chunk would end the body.

@@ -62,7 +62,7 @@ impl OutboundRequest for DirectRequest {
         let UpstreamKind::Http1 { connection, .. } = &mut upstream.kind else { return Err(SendError::Unsent(self)) };
         let Some(upstream) = connection.direct().await else { return Err(SendError::Unsent(self)) };
 
-        BodyFraming::of(&self.head.method, &self.body).set_http1_headers(&mut self.head.fields);
+        BodyFraming::new(&self.head.method, &self.body).set_http1_headers(&mut self.head.fields);
         let has_body = !self.body.is_end_stream();
         if upstream.with(|upstream| upstream.queue_request(&mut self.head, has_body)).is_err() {
             return Err(SendError::Unsent(self));
@@ -99,6 +99,7 @@ impl PendingExchange {
             self.upstream.wake_on_abort(cx);
         }
         self.upload.take_if(|upload| upload.poll(cx).is_ready());
+        self.upstream.detach_flush();
 
         loop {
             let head = ready!(self.upstream.with(|upstream| upstream.poll_response(cx))?)?;

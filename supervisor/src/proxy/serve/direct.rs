@@ -17,6 +17,7 @@ use hyper::body::Body;
 use nova_audit::Reason;
 use nova_framing::direct::{NextRequest, RequestHead, ResponseHead};
 use tokio::io::AsyncWrite;
+use tokio::time::Instant;
 use tracing::Instrument;
 
 use super::unserved::UnservedGuard;
@@ -36,6 +37,7 @@ pub(super) struct DirectServer<'a, S> {
     call: &'a CallState,
     client: &'a Rc<DirectConnection>,
     is_shutting_down: Cell<bool>,
+    waiting_since: Cell<Option<Instant>>,
 }
 
 /// The reason why [`DirectServer::serve`] has returned.
@@ -47,7 +49,12 @@ pub(super) enum Exit {
 
 impl<'a, S: ProxySide> DirectServer<'a, S> {
     pub(super) fn new(side: &'a S, call: &'a CallState, client: &'a Rc<DirectConnection>) -> Self {
-        Self { side, call, client, is_shutting_down: Cell::new(false) }
+        Self { side, call, client, is_shutting_down: Cell::new(false), waiting_since: Cell::new(None) }
+    }
+
+    /// Returns when the wait for the next request began, or `None` during an exchange.
+    pub(super) fn waiting_since(&self) -> Option<Instant> {
+        self.waiting_since.get()
     }
 
     /// Makes [`Self::serve`] close the connection as soon as it is idle.
@@ -58,7 +65,11 @@ impl<'a, S: ProxySide> DirectServer<'a, S> {
     /// Serves requests. On an error, the connection must be dropped without a shutdown.
     pub(super) async fn serve(&self) -> io::Result<Exit> {
         loop {
-            let head = match poll_fn(|cx| self.poll_request(cx)).await? {
+            let request = poll_fn(|cx| self.poll_request(cx)).await?;
+            self.waiting_since.set(None);
+            poll_fn(|cx| self.client.poll_flush(cx)).await?;
+
+            let head = match request {
                 NextRequest::Head(head) => head,
                 NextRequest::Unsupported => return Ok(Exit::NeedsHyper),
                 NextRequest::Closed => break,
@@ -72,15 +83,23 @@ impl<'a, S: ProxySide> DirectServer<'a, S> {
             }
         }
 
+        poll_fn(|cx| self.client.poll_flush(cx)).await?;
         poll_fn(|cx| Pin::new(self.client.get()?.io_mut()).poll_shutdown(cx)).await?;
         Ok(Exit::Closed)
     }
 
+    /// Polls for the next request, while the end of the previous response may still be queued.
     fn poll_request(&self, cx: &mut Context<'_>) -> Poll<io::Result<NextRequest>> {
         if self.is_shutting_down.get() {
             return Poll::Ready(Ok(NextRequest::Closed));
         }
 
+        let waiting_since = self.waiting_since.take();
+        if !self.client.detach_flush() {
+            ready!(self.client.poll_flush(cx))?;
+        }
+
+        self.waiting_since.set(Some(waiting_since.unwrap_or_else(Instant::now)));
         self.client.get()?.poll_request(cx)
     }
 
@@ -171,7 +190,8 @@ impl<'a, S: ProxySide> DirectServer<'a, S> {
         }
     }
 
-    /// Sends a response, and the rest of its request if the upstream has responded early.
+    /// Sends a response, and the rest of its request if the upstream has responded early. The end of a response
+    /// may be left for [`Self::serve`] to flush.
     async fn respond(&self, response: DirectResponse, is_head: bool) -> io::Result<()> {
         let Message { head, mut body } = response;
         let mut upload = body.take_upload();
@@ -180,7 +200,8 @@ impl<'a, S: ProxySide> DirectServer<'a, S> {
         let mut body = Some(body);
         let sending = poll_fn(|cx| {
             upload.take_if(|upload| upload.poll(cx).is_ready());
-            self.client.poll_send(cx, &mut body)
+            let sent = self.client.poll_send(cx, &mut body);
+            if upload.is_none() && self.client.detach_flush() { Poll::Ready(Ok(())) } else { sent }
         });
         sending.await.inspect_err(|_| self.call.in_flight.abort(Reason::Reset))?;
 

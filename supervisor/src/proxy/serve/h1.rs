@@ -7,7 +7,7 @@ use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::LazyLock;
-use std::task::Poll;
+use std::task::{Poll, ready};
 use std::time::Duration;
 
 use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
@@ -70,6 +70,12 @@ enum Interrupt<T> {
     /// The connection has been idle for [`RELEASE_DELAY`].
     Idle,
     Abort(Reason),
+}
+
+/// An observation of a connection's output, since hyper does not report when it becomes idle.
+struct LastWrite {
+    count: u32,
+    seen_at: Instant,
 }
 
 /// Serves an HTTP/1 connection.
@@ -143,7 +149,7 @@ impl<S: ProxySide> Http1Server<'_, S> {
         let mut serving = pin!(server.serve());
 
         let turn = loop {
-            match self.drive(serving.as_mut()).await {
+            match self.drive(serving.as_mut(), |_| server.waiting_since()).await {
                 Interrupt::Shutdown => server.graceful_shutdown(),
                 Interrupt::Idle => break client.take_io().map(Turn::Idle),
                 Interrupt::Finished(Exit::NeedsHyper) => break client.take_io().map(Turn::NeedsHyper),
@@ -177,8 +183,9 @@ impl<S: ProxySide> Http1Server<'_, S> {
             .serve_connection(TokioIo::new(*io), service)
             .with_upgrades();
 
+        let mut last_write = LastWrite::new(&self.validator);
         loop {
-            match self.drive(Pin::new(&mut connection)).await {
+            match self.drive(Pin::new(&mut connection), |validator| last_write.idle_since(validator)).await {
                 Interrupt::Shutdown => Pin::new(&mut connection).graceful_shutdown(),
                 Interrupt::Idle => break,
                 Interrupt::Finished(()) => return self.finish(),
@@ -196,21 +203,17 @@ impl<S: ProxySide> Http1Server<'_, S> {
     async fn drive<T, E: std::error::Error + 'static>(
         &mut self,
         mut connection: Pin<&mut impl Future<Output = Result<T, E>>>,
+        mut idle_since: impl FnMut(&ValidatorHandle) -> Option<Instant>,
     ) -> Interrupt<T> {
         let side = self.side;
         let call = self.call;
         let validator = &self.validator;
         let release_delay = RELEASE_DELAY.min(side.limits().idle_timeout);
 
-        let mut last_write = (validator.write_count(), Instant::now());
         let mut release = poll_fn(|cx| {
-            if !validator.is_idle() {
-                return Poll::Pending;
-            }
-            if last_write.0 != validator.write_count() {
-                last_write = (validator.write_count(), Instant::now());
-            }
-            call.in_flight.timer.poll_until(last_write.1 + release_delay, cx)
+            let Some(since) = idle_since(validator) else { return Poll::Pending };
+            ready!(call.in_flight.timer.poll_until(since + release_delay, cx));
+            if validator.is_idle() { Poll::Ready(()) } else { Poll::Pending }
         });
 
         let set_busy = self.close_watcher.activity();
@@ -265,6 +268,23 @@ impl<S: ProxySide> Http1Server<'_, S> {
     fn abort(&self, reason: Reason) -> Turn {
         self.call.in_flight.abort(reason);
         Turn::Closed(reason)
+    }
+}
+
+impl LastWrite {
+    fn new(validator: &ValidatorHandle) -> Self {
+        Self { count: validator.write_count(), seen_at: Instant::now() }
+    }
+
+    fn idle_since(&mut self, validator: &ValidatorHandle) -> Option<Instant> {
+        if !validator.is_idle() {
+            return None;
+        }
+
+        if self.count != validator.write_count() {
+            *self = Self::new(validator);
+        }
+        Some(self.seen_at)
     }
 }
 

@@ -127,3 +127,45 @@ fn filters_apply_to_plaintext() {
     assert_eq!(node.connect_proxy(POD_X).round_trip(get("")).status, 200);
     assert_eq!(upstream.received().len(), 1);
 }
+
+#[test]
+fn concurrent_clients_get_own_responses() {
+    let node = start();
+    node.guest(POD_A).serve(|link, _| echo_heads(link));
+
+    std::thread::scope(|scope| {
+        for client_id in 0..20 {
+            let mut client = node.connect_https();
+            scope.spawn(move || {
+                for request_id in 0..50 {
+                    let line = format!("GET /v1/orders/{client_id}-{request_id} HTTP/1.1\r\n");
+                    let response = client.round_trip(format!("{line}Host: a\r\n\r\n"));
+                    assert!(response.text().starts_with(&line), "{response:?}");
+                }
+            });
+        }
+    });
+    node.expect_records(1000, &[("kind", "request"), ("close", "done")]);
+}
+
+#[test]
+fn blocked_responses_outlast_idle_release() {
+    let node = start();
+    node.guest(POD_A).serve(|mut link, _| {
+        while read_request(&mut link).is_ok() {
+            link.send(format!("HTTP/1.1 200 OK\r\nContent-Length: 7000\r\n\r\n{}", "x".repeat(7000)));
+        }
+    });
+
+    // Each response is small enough for the write batch, and together they overfill the link. The pauses keep the
+    // supervisor from finding the next request, which would make it write at once.
+    let mut client = node.connect_proxy(POD_X);
+    for _ in 0..100 {
+        client.send("GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n");
+        std::thread::sleep(Duration::from_millis(30));
+    }
+
+    for _ in 0..100 {
+        assert_eq!(read_response(&mut client).unwrap().text().len(), 7000);
+    }
+}

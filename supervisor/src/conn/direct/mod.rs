@@ -14,6 +14,7 @@ use nova_framing::direct::{BodyPart, Connection};
 use nova_framing::io::ValidatedIo;
 use tokio::task::JoinHandle;
 
+use super::write_batch::{self, DeferredFlush};
 use crate::endpoint::quota::SharedLease;
 use crate::limits::memory::MemoryAccount;
 use crate::net::stream::PrefixedStream;
@@ -29,6 +30,21 @@ pub(crate) struct DirectConnection {
     /// `None` once the connection has been aborted or handed to hyper.
     inner: RefCell<Option<Connection<PrefixedStream>>>,
     upstream: Option<UpstreamState>,
+    /// Unset until an upstream has been sent a request. A server may respond as soon as it accepts a connection, and
+    /// the validator rejects a response that precedes its request.
+    may_defer: Cell<bool>,
+    flush: RefCell<FlushState>,
+}
+
+#[derive(Default)]
+enum FlushState {
+    /// The connection's task writes any queued output.
+    #[default]
+    Own,
+    /// The [`write_batch`] writes it. If `is_detached`, it wakes the task only when the write blocks or fails.
+    Deferred { task: Waker, is_detached: bool },
+    /// The batch's write has failed, and the task has not seen the error.
+    Failed(io::Error),
 }
 
 struct UpstreamState {
@@ -43,7 +59,7 @@ struct UpstreamState {
 
 impl DirectConnection {
     pub(crate) fn to_client(connection: Connection<PrefixedStream>) -> Rc<Self> {
-        Rc::new(Self { inner: RefCell::new(Some(connection)), upstream: None })
+        Self::new(connection, None)
     }
 
     pub(crate) fn to_upstream(connection: Connection<PrefixedStream>, lease: SharedLease) -> Rc<Self> {
@@ -53,7 +69,12 @@ impl DirectConnection {
             task: Cell::new(None),
             _lease: lease,
         };
-        Rc::new(Self { inner: RefCell::new(Some(connection)), upstream: Some(upstream) })
+        Self::new(connection, Some(upstream))
+    }
+
+    fn new(connection: Connection<PrefixedStream>, upstream: Option<UpstreamState>) -> Rc<Self> {
+        let may_defer = Cell::new(upstream.is_none());
+        Rc::new(Self { inner: RefCell::new(Some(connection)), upstream, may_defer, flush: RefCell::default() })
     }
 
     /// Borrows the connection, or fails if it has been aborted.
@@ -99,13 +120,21 @@ impl DirectConnection {
     }
 
     /// Writes the queued head and `body`, without its trailers. Fails if the body or the connection does.
-    pub(crate) fn poll_send<B>(&self, cx: &mut Context<'_>, body: &mut Option<B>) -> Poll<io::Result<()>>
+    pub(crate) fn poll_send<B>(self: &Rc<Self>, cx: &mut Context<'_>, body: &mut Option<B>) -> Poll<io::Result<()>>
     where
         B: Body<Data = Bytes, Error: std::error::Error + Send + Sync + 'static> + Unpin,
     {
+        if body.is_none() {
+            return self.poll_flush(cx);
+        }
+
         for _ in 0..MAX_WRITES_PER_POLL {
             let queued = self.poll_queue(cx, body)?;
-            ready!(self.with(|connection| connection.poll_flush(cx))?)?;
+            if body.is_none() && self.try_defer_flush(cx)? {
+                return Poll::Pending;
+            }
+
+            ready!(self.poll_flush(cx))?;
             ready!(queued);
 
             if body.is_none() {
@@ -115,6 +144,42 @@ impl DirectConnection {
 
         cx.waker().wake_by_ref();
         Poll::Pending
+    }
+
+    /// Writes the queued output, without waiting for the [`write_batch`].
+    pub(crate) fn poll_flush(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if let FlushState::Failed(error) = self.flush.take() {
+            return Poll::Ready(Err(error));
+        }
+        if !self.get()?.is_writing() {
+            return Poll::Ready(Ok(()));
+        }
+
+        self.with(|connection| connection.poll_flush(cx))?
+    }
+
+    /// Returns whether the [`write_batch`] is about to write the end of a message. If so, its success will not wake the
+    /// task. That spares a poll to a task that waits for the peer anyway, and that flushes whenever it is woken.
+    pub(crate) fn detach_flush(&self) -> bool {
+        let FlushState::Deferred { is_detached, .. } = &mut *self.flush.borrow_mut() else { return false };
+        *is_detached = true;
+        true
+    }
+
+    /// Leaves the end of a message to the [`write_batch`] if it is small, and returns whether it has done so.
+    fn try_defer_flush(self: &Rc<Self>, cx: &Context<'_>) -> io::Result<bool> {
+        let is_eligible = self.may_defer.replace(true) && self.get()?.has_small_output();
+        if !is_eligible || !write_batch::try_push(Rc::<Self>::downgrade(self)) {
+            return Ok(false);
+        }
+
+        self.flush.replace(FlushState::Deferred { task: cx.waker().clone(), is_detached: false });
+        Ok(true)
+    }
+
+    fn take_deferred(&self) -> FlushState {
+        let is_deferred = matches!(*self.flush.borrow(), FlushState::Deferred { .. });
+        if is_deferred { self.flush.take() } else { FlushState::Own }
     }
 
     /// Queues frames until the queue is full or the body has ended, and then drops the body.
@@ -147,9 +212,29 @@ impl DirectConnection {
     }
 }
 
+impl DeferredFlush for DirectConnection {
+    fn flush(&self) {
+        let FlushState::Deferred { task, is_detached } = self.take_deferred() else { return };
+        match self.poll_flush(&mut Context::from_waker(&task)) {
+            Poll::Ready(Ok(())) if is_detached => return,
+            Poll::Ready(Ok(())) | Poll::Pending => {}
+            Poll::Ready(Err(error)) => *self.flush.borrow_mut() = FlushState::Failed(error),
+        }
+
+        task.wake();
+    }
+
+    fn cancel(&self) {
+        if let FlushState::Deferred { task, .. } = self.take_deferred() {
+            task.wake();
+        }
+    }
+}
+
 impl Drop for DirectConnection {
     fn drop(&mut self) {
-        let Some(upstream) = &self.upstream else { return };
+        // A deferred response has been recorded as sent, and its connection already counts as idle.
+        let Some(upstream) = &self.upstream else { return self.flush() };
         if let Some(task) = upstream.task.take() {
             task.abort();
         }
@@ -202,3 +287,6 @@ impl DirectBody {
         self.remaining.map_or_else(SizeHint::default, SizeHint::with_exact)
     }
 }
+
+#[cfg(test)]
+mod tests;
