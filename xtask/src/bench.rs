@@ -156,7 +156,7 @@ pub(crate) fn lab_command() -> anyhow::Result<Command> {
     // `nova-e2e` must not enable more features of their dependencies, or these would not be the installed programs.
     let packages = Contents::Basic.packages().into_iter().chain(["nova-e2e"]);
     let mut build = paths::cargo();
-    build.args(["build", "--profile", layout::INSTALL_PROFILE, "--bins"]);
+    build.args(["build", "--profile", layout::INSTALL_PROFILE, layout::DIRECT_CALLS, "--bins"]);
     build.args(packages.flat_map(|package| ["-p", package]));
     report::build("building nova", &mut build)?;
 

@@ -39,6 +39,10 @@ const PACKAGES: [&str; 6] =
 const PLATFORM_PACKAGES: [&str; 2] = ["nova-conformance", "nova-kata"];
 /// The Cargo profile of `cargo xtask install`.
 pub(crate) const INSTALL_PROFILE: &str = "from-source";
+/// A Cargo option for [`INSTALL_PROFILE`] that makes calls between crates direct, as link-time optimization would.
+///
+/// When rustc itself asks for full RELRO, it routes each such call through the GOT. `-z now` restores full RELRO.
+pub(crate) const DIRECT_CALLS: &str = r#"--config=build.rustflags=["-Crelro-level=partial", "-Clink-arg=-Wl,-z,now"]"#;
 /// The features of a release, which CI both lints and tests.
 pub(crate) const WASM: &str = "--features=nova-supervisor/wasm,nova-policy/wasm";
 pub(crate) const GUEST_PROGRAMS: [&str; 3] = ["nova-init", "nova-relay", "nova-shim"];
@@ -133,6 +137,9 @@ pub(crate) fn build(contents: Contents, profile: &str) -> anyhow::Result<()> {
     cargo.args(contents.packages().into_iter().flat_map(|package| ["-p", package]));
     if contents == Contents::Platform {
         cargo.arg(WASM);
+    }
+    if profile == INSTALL_PROFILE {
+        cargo.arg(DIRECT_CALLS);
     }
 
     report::build("building nova", &mut cargo).map(drop)
