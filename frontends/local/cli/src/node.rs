@@ -10,7 +10,7 @@ use nova_local::client::Client;
 use nova_local::home::Home;
 use nova_local::{admin, pid_file};
 use nova_local_api::{Notes, Ready};
-use nova_local_client::{Callbacks, LocalNode, Note};
+use nova_local_client::{Callbacks, LocalNode, Note, network};
 
 use crate::{output, progress};
 
@@ -39,13 +39,19 @@ pub(crate) enum NodeCommand {
 
 pub(crate) fn run(home: &Home, command: &NodeCommand) -> anyhow::Result<()> {
     match command {
-        NodeCommand::Start => Ok(client(home).call(Ready {})?),
+        NodeCommand::Start => start(home),
         NodeCommand::Stop => Ok(client(home).shut_down()?),
         NodeCommand::Status { json } => print_status(home, *json),
         NodeCommand::Run => Ok(nova_local_node::run(home)?),
         NodeCommand::Call => Ok(nova_local_node::serve_one(home, io::stdin().lock(), io::stdout())?),
         NodeCommand::HoldSession { cgroup } => Ok(nova_local_node::hold_session(cgroup)?),
     }
+}
+
+fn start(home: &Home) -> anyhow::Result<()> {
+    client(home).call(Ready {})?;
+    network::warn_about_environment(&local(home))?;
+    Ok(())
 }
 
 fn print_status(home: &Home, json: bool) -> anyhow::Result<()> {

@@ -15,6 +15,9 @@ fn ps_shows_spent_budget() {
     let refused = host.output(host.command("node start").env(VARIABLE, "1k"));
     assert!(refused.code != Some(0) && refused.stderr.contains(VARIABLE), "{refused:?}");
 
+    let diagnosed = host.output(host.command("doctor").env(VARIABLE, "1k"));
+    assert!(diagnosed.code == Some(1) && diagnosed.stdout.contains(VARIABLE), "{diagnosed:?}");
+
     let run = format!("{RUN} -d --name app --dedicated --stop-timeout 0 --preset pypi {image} sleep 9999");
     let started = host.output(host.command(&run).env(VARIABLE, "1m"));
     assert_eq!(started.code, Some(0), "{started:?}");
@@ -35,6 +38,8 @@ fn ps_shows_spent_budget() {
     curl(&host, &format!("-o /dev/null --fail-early --max-time 2 {url}{url_suffix}[100-199]"));
     assert!(host.nova("ps").contains("throttled"));
 
-    let changed = host.output(host.command(&format!("{RUN} --rm {image} true")).env(VARIABLE, "2g"));
-    assert!(changed.stderr.contains(&format!("{VARIABLE} has changed")), "{changed:?}");
+    for command in ["node start", &format!("{RUN} --rm {image} true")] {
+        let changed = host.output(host.command(command).env(VARIABLE, "2g"));
+        assert!(changed.stderr.contains(&format!("{VARIABLE} has changed")), "{changed:?}");
+    }
 }

@@ -61,6 +61,17 @@ fn parse_any_scheme(url: &str) -> Option<Proxy> {
 
 /// Warns about the proxy and audit settings that will not work as the user expects for a new workload.
 pub fn warn(node: &LocalNode, workload: &WorkloadSpec) -> Result<(), StateError> {
+    warn_about_environment(node)?;
+
+    if let Some(variable) = external_proxy_variable(workload) {
+        node.note(Note::AppProxy { name: &workload.name, variable });
+    }
+
+    warn_about_grants(node, workload, &workload.grants)
+}
+
+/// Warns about variables that have no effect, because the node was started with other values.
+pub fn warn_about_environment(node: &LocalNode) -> Result<(), StateError> {
     let active = NetworkSettings::load(node.home())?;
     match NetworkSettings::from_env().map(|wanted| wanted.difference(&active)) {
         Ok(None) => {}
@@ -76,11 +87,7 @@ pub fn warn(node: &LocalNode, workload: &WorkloadSpec) -> Result<(), StateError>
         Err(error) => node.note(Note::InvalidVariable(&error)),
     }
 
-    if let Some(variable) = external_proxy_variable(workload) {
-        node.note(Note::AppProxy { name: &workload.name, variable });
-    }
-
-    warn_about_grants(node, workload, &workload.grants)
+    Ok(())
 }
 
 /// Returns a variable that sends the app's calls to a proxy that is not a workload.

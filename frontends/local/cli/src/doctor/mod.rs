@@ -14,7 +14,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use nova_local::home::Home;
-use nova_local::{admin, host, pid_file};
+use nova_local::{admin, audit_budget, host, pid_file};
 use serde::Serialize;
 
 use self::discover::Node;
@@ -166,7 +166,12 @@ fn check_local_node(home: &Path, timeout: Duration) -> Vec<Check> {
 
     // This is also the state after a reboot, which the next command repairs. A killed daemon leaves its supervisors.
     if !is_running && health::is_stopped(&local, timeout) {
-        let check = Check::new("local node", Scope::Node, Ok("not running; starts on first use".to_owned()));
+        let outcome = match audit_budget::from_env() {
+            Ok(_) => Ok("not running; starts on first use".to_owned()),
+            Err(error) => Err(("not running, and cannot start".to_owned(), error.to_string())),
+        };
+
+        let check = Check::new("local node", Scope::Node, outcome);
         return vec![Check { id: "node".to_owned(), ..check }];
     }
 

@@ -88,6 +88,9 @@ pub(super) fn network(record: &NetworkRecord, reason: Reason, cause: String) -> 
         }
         Reason::AddressForbidden if detail == Some(DetailCode::Private) => cause,
         Reason::AddressForbidden => format!("{cause} A server on this machine is host.docker.internal:PORT."),
+        Reason::UpstreamRefused if dest_host.ends_with(".nova") => {
+            format!("{cause} Check with `nova ps` that the workload is running.")
+        }
         Reason::UpstreamRefused => {
             format!("{cause} If your network needs a proxy, set HTTPS_PROXY and run `nova node stop`.")
         }
