@@ -62,7 +62,7 @@ pub(crate) const EXTRA_CHECKS: &[Check] = &[
 ];
 
 /// Crates that may be linked into `nova-uds-csi`, which runs as root on every node.
-const CSI_DEPENDENCIES: [&str; 8] = [
+const CSI_DEPENDENCIES: [&str; 9] = [
     // Workspace crates.
     "nova-alloc nova-daemon nova-proto nova-uds-csi",
     // Syscalls.
@@ -76,6 +76,8 @@ const CSI_DEPENDENCIES: [&str; 8] = [
     // Command line and table output.
     "anstream anstyle anstyle-parse anstyle-query clap clap_builder clap_lex colorchoice comfy-table is_terminal_polyfill \
      strsim terminal_size unicode-segmentation unicode-width utf8parse",
+    // Metrics.
+    "foldhash",
     // Logging.
     "lazy_static log matchers nu-ansi-term once_cell regex-automata regex-syntax sharded-slab smallvec thread_local tracing \
      tracing-core tracing-log tracing-serde tracing-subscriber",
