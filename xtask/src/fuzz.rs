@@ -162,6 +162,11 @@ fn fuzz(bins: &Path, target: &str, seconds: u64) -> anyhow::Result<FuzzResult> {
         bail!("{target} exited with {} without saving an input:\n{stderr}", output.status);
     }
 
+    // A target that keeps state between inputs may not fail again on the saved one.
+    if let Some(input) = &finding {
+        std::fs::write(input.with_extension("log"), &output.stderr)?;
+    }
+
     Ok(FuzzResult { target: target.to_owned(), runs: parse_runs(&stderr), corpus: list_files(&corpus)?.len(), finding })
 }
 

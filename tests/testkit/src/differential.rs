@@ -348,6 +348,13 @@ fn comparable_record(mut record: Value) -> Value {
         }
     }
 
+    // Each node has its own upstream address.
+    if let Some(Value::Array(skipped)) = fields.get_mut("dest_skipped") {
+        for entry in skipped {
+            entry["addr"] = Value::Null;
+        }
+    }
+
     // hyper may drop the data that it has read just before an error.
     if is_error {
         fields.remove("bytes_out");
