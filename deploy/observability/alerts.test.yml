@@ -310,6 +310,39 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'nova_requests_total{tenant="t",workload="a",direction="ingress",rule="web",status="2xx",result="success"}', values: 0+120x30}
+      - {series: 'nova_requests_total{tenant="t",workload="a",direction="ingress",rule="web",status="5xx",result="failure"}', values: 0+60x30}
+      - {series: 'nova_requests_total{tenant="t",workload="a",direction="ingress",rule="web",result="cancelled"}', values: 0+6000x30}
+      - {series: 'nova_requests_total{tenant="t",workload="a",direction="ingress",rule="busy",result="success"}', values: 0+6000x30}
+      - {series: 'nova_requests_total{tenant="t",workload="a",direction="ingress",rule="busy",result="failure"}', values: 0+60x30}
+      - {series: 'nova_requests_total{tenant="t",workload="a",direction="egress",rule="rpc",status="2xx",grpc_status="INTERNAL",result="failure"}', values: 0+60x30}
+      - {series: 'nova_requests_total{rule="idle",result="failure"}', values: 0+1x30}
+      - {series: 'nova_requests_total{rule="denied",verdict="deny",status="5xx"}', values: 0+60x30}
+    alert_rule_test:
+      - {alertname: NovaSuccessRateLow, eval_time: 9m}
+      - alertname: NovaSuccessRateLow
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, tenant: t, workload: a, direction: ingress, rule: web}
+            exp_annotations:
+              summary: Over 5% of the ingress requests of t/a under the rule web fail.
+              runbook_url: docs/operations/runbook.md#novasuccessratelow
+          - exp_labels: {severity: warning, tenant: t, workload: a, direction: egress, rule: rpc}
+            exp_annotations:
+              summary: Over 5% of the egress requests of t/a under the rule rpc fail.
+              runbook_url: docs/operations/runbook.md#novasuccessratelow
+
+  - interval: 1m
+    input_series:
+      - {series: 'nova_requests_total{workload="websockets",status="1xx"}', values: 0+60x30}
+      - {series: 'nova_streams_total{workload="websockets"}', values: 0+60x30}
+    promql_expr_test:
+      - expr: workload:nova_calls:rate5m
+        eval_time: 10m
+        exp_samples: [{labels: 'workload:nova_calls:rate5m{workload="websockets"}', value: 1}]
+
+  - interval: 1m
+    input_series:
       - {series: 'nova_denials_total{tenant="t",workload="a",direction="egress",verdict="deny"}', values: _x120 0+600x30}
       - {series: 'nova_denials_total{workload="steady",verdict="deny"}', values: 0+600x150}
       - {series: 'nova_denials_total{workload="audit-mode",verdict="would_deny"}', values: _x120 0+600x30}

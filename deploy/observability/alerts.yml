@@ -2,14 +2,26 @@
 groups:
   - name: nova-calls
     rules:
-      # Each call once: a tunnel is a stream if it opened, and otherwise a request or a failed connection.
+      # Each call once: a tunnel or WebSocket is a stream if it opened, and otherwise a request or a failed connection.
       - record: workload:nova_calls:rate5m
         expr: |
           sum by (node, tenant, workload, direction, verdict, reason) (
-            rate(nova_requests_total[5m])
+            rate(nova_requests_total{status!="1xx"}[5m])
             or label_replace(rate(nova_streams_total[5m]), "kind", "stream", "", "")
             or label_replace(rate(nova_connections_total{verdict="error"}[5m]), "kind", "connection", "", "")
           )
+
+      # The second line covers a rule without any success, and therefore without such a series.
+      - record: rule:nova_request_success:ratio_rate5m
+        expr: |
+          (sum by (tenant, workload, direction, rule) (rate(nova_requests_total{result="success"}[5m]))
+            or 0 * sum by (tenant, workload, direction, rule) (rate(nova_requests_total{result="failure"}[5m])))
+          / (sum by (tenant, workload, direction, rule) (rate(nova_requests_total{result=~"success|failure"}[5m])) > 0)
+
+      - record: rule:nova_request_duration_seconds:p99_rate5m
+        expr: |
+          histogram_quantile(0.99,
+            sum by (tenant, workload, direction, rule, le) (rate(nova_request_duration_seconds_bucket[5m])))
 
   - name: nova-node
     rules:
@@ -217,6 +229,16 @@ groups:
         annotations:
           summary: "Over 5% of the allowed {{ $labels.direction }} calls of {{ $labels.tenant }}/{{ $labels.workload }} fail."
           runbook_url: docs/operations/runbook.md#novaerrorratehigh
+
+      - alert: NovaSuccessRateLow
+        expr: |
+          rule:nova_request_success:ratio_rate5m < 0.95
+          and sum by (tenant, workload, direction, rule) (rate(nova_requests_total{result="failure"}[5m])) > 0.1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Over 5% of the {{ $labels.direction }} requests of {{ $labels.tenant }}/{{ $labels.workload }} under the rule {{ $labels.rule }} fail."
+          runbook_url: docs/operations/runbook.md#novasuccessratelow
 
       # `unless` also covers a workload that had no denials, and therefore no series, an hour ago.
       - alert: NovaDenialSpike

@@ -15,6 +15,7 @@ mod field;
 mod network;
 mod reason;
 mod record;
+mod response;
 #[cfg(test)]
 mod schema;
 mod syscall;
@@ -23,9 +24,10 @@ mod verdict;
 pub use code::Code;
 pub use detail::{CaRejection, Detail, DetailCode};
 pub use field::Field;
-pub use network::{Direction, NetworkRecord, Phase, RecordKind, RecordedInput, SkipAction, SkippedAddress};
+pub use network::{Direction, NetworkRecord, Phase, RecordKind, RecordedInput, SkipAction, SkippedAddress, TOKEN_RULE};
 pub use reason::{PublicReason, Reason};
 pub use record::{LogRecord, Record, RetentionLimit};
+pub use response::{GrpcStatus, RequestEnd, RequestResult, StatusClass};
 pub use syscall::{Interpreter, SyscallEvent, SyscallKind, SyscallReason, SyscallRecord};
 pub use verdict::{Outcome, Verdict};
 

@@ -11,7 +11,11 @@ use strum::{EnumString, IntoStaticStr, VariantNames};
 use crate::code::Code;
 use crate::detail::{Detail, DetailCode};
 use crate::reason::Reason;
+use crate::response::{RequestEnd, RequestResult};
 use crate::verdict::{Outcome, Verdict};
+
+/// The `rule` of the supervisor's own request to a credential's token endpoint. No rule can have this ID.
+pub const TOKEN_RULE: &str = "@token";
 
 /// A record of nova-supervisor about a connection or a request. Empty fields are omitted from the log.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -144,7 +148,7 @@ pub struct NetworkRecord {
     /// HTTP status sent to the client.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<u16>,
-    /// gRPC status that the supervisor generated.
+    /// gRPC status sent to the client.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub grpc_status: Option<u16>,
     /// Size of the request's headers.
@@ -295,6 +299,28 @@ impl NetworkRecord {
             (Verdict::Deny, _) => Outcome::Denied,
             (Verdict::Allow | Verdict::WouldDeny | Verdict::Recorded, _) => Outcome::Allowed,
         }
+    }
+
+    /// Returns the result of an allowed HTTP request or WebSocket handshake, and `None` for any other record.
+    pub fn request_result(&self) -> Option<RequestResult> {
+        let ends_request = match self.call_kind()? {
+            RecordKind::Request | RecordKind::Open => true,
+            // A summary of streams also replaces their `open` records.
+            RecordKind::Close => self.is_repeat_summary(),
+            RecordKind::Connection | RecordKind::Lost | RecordKind::Summary => false,
+        };
+        if !ends_request || self.phase != Phase::Request {
+            return None;
+        }
+
+        let end = RequestEnd {
+            verdict: self.verdict.known()?,
+            reason: self.reason.known()?,
+            status: self.status,
+            grpc_status: self.grpc_status,
+            close: self.close.known(),
+        };
+        end.result()
     }
 
     /// Returns the detail if it is a known code.

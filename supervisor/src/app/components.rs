@@ -5,15 +5,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::SystemTime;
 
 use nova_daemon::component::Component;
-use nova_daemon::metrics::MetricsSnapshot;
 use nova_daemon::metrics_server::MetricsServer;
 use nova_proto::admin::{Problem, ProblemCode};
 use nova_supervisor_config::{Config, IdentityConfig, Mode};
 
 use super::monitors::{AppSocketMonitor, AuditModeMonitor, PodCaExpiryMonitor, SvidMonitor, TcpMigrationCheck};
+use super::traffic_metrics::TrafficMetrics;
 use super::worker::SharedState;
-use crate::audit::AuditSink;
-use crate::endpoint::table::EndpointTable;
 use crate::net::addressing::Addressing;
 use crate::proxy::accept::Workers;
 use crate::tls::web_roots_warning;
@@ -33,7 +31,7 @@ pub(super) fn all(
         components.push(Arc::new(TcpMigrationCheck));
     }
 
-    components.push(Arc::new(TrafficMetrics { audit: Arc::clone(&shared.audit), endpoints: endpoints() }));
+    components.push(Arc::new(TrafficMetrics::new(shared)));
     components.push(Arc::new(AppSocketMonitor { sockets: Arc::clone(&shared.links.sockets), endpoints: endpoints() }));
     components.push(Arc::new(AuditModeMonitor(Arc::clone(&shared.policy))));
     components.extend(inputs.components());
@@ -56,25 +54,6 @@ pub(super) fn metrics_server(config: &Config, shared: &SharedState, workers: &Wo
         async move { workers.are_alive().await }
     };
     Some(MetricsServer::new(config.metrics.clone()?, is_workload, is_alive))
-}
-
-/// Metrics of completed calls, limited to the workloads that are currently on this node.
-struct TrafficMetrics {
-    audit: Arc<AuditSink>,
-    endpoints: Arc<EndpointTable>,
-}
-
-impl Component for TrafficMetrics {
-    fn name(&self) -> String {
-        "traffic".to_owned()
-    }
-
-    fn collect_metrics(&self, snapshot: &mut MetricsSnapshot) {
-        let endpoints = self.endpoints.load();
-        let specs = endpoints.iter().map(|endpoint| endpoint.spec());
-        let workloads = specs.map(|spec| (spec.workload.spiffe_id.to_string(), spec.workload.key())).collect();
-        self.audit.measure(snapshot, &workloads);
-    }
 }
 
 /// A readiness check that fails once shutdown has begun.

@@ -20,6 +20,7 @@ pub mod preflight;
 mod sandbox;
 mod startup_time;
 mod task;
+mod traffic_metrics;
 mod trust;
 mod worker;
 
@@ -43,6 +44,7 @@ use tokio::sync::mpsc;
 use self::components::ShutdownFlag;
 use self::data_plane::NodeDataPlane;
 use self::inputs::Inputs;
+use self::traffic_metrics::TrafficMetrics;
 use self::worker::{SharedState, WorkerService};
 use crate::admin::{self, AdminState};
 use crate::audit::{self, AuditSink, LostStreamScan};
@@ -209,6 +211,7 @@ async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process:
     }
 
     tokio::spawn(Arc::clone(&components).watch());
+    tokio::spawn(TrafficMetrics::new(&shared).merge_periodically());
 
     // All file watchers exist by now, so the node agent's first reload request covers them.
     start_endpoint_source(config, &shared, &control, &feed, pair);

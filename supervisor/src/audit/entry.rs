@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use nova_audit::{Detail, DetailCode, Direction, Reason, RecordKind, SkipAction, Verdict};
+use http::{HeaderName, StatusCode};
+use nova_audit::{Detail, DetailCode, Direction, GrpcStatus, Reason, RecordKind, SkipAction, Verdict};
 use nova_engine::input::Input;
 use nova_model::host::Authority;
 use nova_proto::ids::PodUid;
@@ -22,6 +23,8 @@ use crate::protocol::trace_context::TraceId;
 
 /// Maximum addresses in a record besides the chosen one.
 const MAX_LISTED_ADDRESSES: usize = 8;
+
+const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 /// The state and setters that all stages of a record share.
 pub struct Entry {
@@ -268,6 +271,16 @@ impl Entry {
         self.event.grpc_status = Some(status);
     }
 
+    /// Sets the gRPC status from a response's trailers, or from the head of a Trailers-Only response.
+    pub(crate) fn read_grpc_status(&mut self, fields: &impl Headers) {
+        // gRPC uses no other HTTP status.
+        if self.event.status == Some(StatusCode::OK.as_u16())
+            && let Some(value) = fields.value_of(GRPC_STATUS)
+        {
+            self.set_grpc_status(GrpcStatus::from_field(value).code());
+        }
+    }
+
     pub(crate) fn add_bytes(&mut self, from_caller: u64, to_caller: u64) {
         self.event.bytes_in += from_caller;
         self.event.bytes_out += to_caller;
@@ -282,6 +295,12 @@ impl Entry {
         self.event.kind = RecordKind::Open;
         self.event.close = None;
         let now = self.stamp();
+
+        // Otherwise only the failed handshakes of WebSockets would count towards the success rate.
+        if self.event.is_decided_request() {
+            self.sink.counters.count(&self.event);
+        }
+
         self.write(now, true);
         self.event.kind = RecordKind::Close;
         self.event.close = Some(Reason::Aborted);

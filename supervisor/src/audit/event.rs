@@ -105,7 +105,7 @@ pub struct AuditEvent {
     pub intercepted: bool,
     /// The HTTP status sent to the client.
     pub status: Option<u16>,
-    /// The gRPC status, if the supervisor generated one.
+    /// The gRPC status sent to the client.
     pub grpc_status: Option<u16>,
     /// Size of the request's header fields as received, counted as HTTP/1.1 lines.
     pub header_bytes: usize,
@@ -182,6 +182,11 @@ impl AuditEvent {
     /// Returns the caller whose share of the budget pays for this record.
     pub(super) fn source(&self) -> Source {
         Source::new(self.src.map(|src| src.ip()))
+    }
+
+    /// Returns whether the policy decided an HTTP request, as opposed to a tunnel, a ping or a lookup.
+    pub(super) fn is_decided_request(&self) -> bool {
+        self.phase == Some(Phase::Request)
     }
 
     /// Returns the parts of the decision input that other fields already contain.

@@ -19,6 +19,7 @@ mod repeats;
 mod sink;
 mod span;
 
+pub(crate) use counts::LabelScope;
 pub use entry::Entry;
 pub use event::{AuditEvent, Dest, RepeatedRecord, SkippedAddr};
 pub use nova_daemon::audit::FLUSH_INTERVAL;

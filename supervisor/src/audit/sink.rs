@@ -1,7 +1,6 @@
 //! Per-thread buffering of audit records, and periodic summaries of suppressed ones.
 
 use std::cell::{Cell, RefCell};
-use std::collections::HashMap;
 use std::fmt::Write;
 use std::io;
 use std::net::SocketAddr;
@@ -16,12 +15,11 @@ use nova_daemon::metrics::MetricsSnapshot;
 use nova_proto::admin::Problem;
 use nova_proto::admin::supervisor::AuditBudgetView;
 use nova_proto::ids::PodUid;
-use nova_proto::ids::WorkloadKey;
 use nova_supervisor_config::{AuditConfig, NodeConfig};
 use serde::Serialize;
 
 use super::budget::{AuditBudgets, BudgetEffect};
-use super::counts::TrafficCounters;
+use super::counts::{LabelScope, TrafficCounters};
 use super::event::{AuditEvent, write_json_line};
 use super::flood::{self, FloodControl, RecordWriter, Suppressed};
 use crate::endpoint::EndpointSpec;
@@ -158,9 +156,14 @@ impl AuditSink {
         self.counters.observe_decision(duration);
     }
 
-    /// Adds the metrics of `workloads`, given by SPIFFE ID, to `snapshot`.
-    pub(crate) fn measure(&self, snapshot: &mut MetricsSnapshot, workloads: &HashMap<String, WorkloadKey>) {
-        self.counters.measure(snapshot, workloads);
+    /// Collects the traffic counters of all threads, and frees those of workloads and rules that are not in `scope`.
+    pub(crate) fn merge_counters(&self, scope: &LabelScope<'_>) {
+        self.counters.merge(scope);
+    }
+
+    /// Adds the log's metrics to `snapshot`, and the traffic as of the last [`Self::merge_counters`].
+    pub(crate) fn measure(&self, snapshot: &mut MetricsSnapshot) {
+        self.counters.measure(snapshot);
         snapshot.counter("nova_audit_lines_lost_total", "Audit records that could not be written.", &[], self.lost());
         let free = self.log.health().free_bytes();
         if free != u64::MAX {

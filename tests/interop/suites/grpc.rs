@@ -36,7 +36,7 @@ const CASES: [&str; 12] = [
 ];
 
 pub(crate) fn trials() -> Vec<Trial> {
-    trials![grpc_go_passes_ingress, grpc_go_passes_egress, grpcurl_is_authorized_per_method]
+    trials![grpc_go_passes_ingress, grpc_go_passes_egress, grpcurl_is_authorized_per_method, metrics_have_grpc_status]
 }
 
 fn start() -> (Fixture, GrpcApp) {
@@ -118,6 +118,46 @@ fn run_interop_cases(fixture: &Fixture, app: &GrpcApp, target: &Target) {
     let denied_calls = count_calls(app, "UnimplementedCall") + count_calls(app, "HalfDuplexCall");
     assert_eq!(denied_calls, 0, "denied calls should not reach the app");
     assert_eq!(count_calls(app, "EmptyCall"), 2);
+
+    // Three calls ask the server to fail with this status.
+    let counts = fixture.node.sum_by("nova_requests_total", &["grpc_status", "result"]);
+    assert_eq!(counts.get("UNKNOWN failure"), Some(&3), "{counts:?}");
+    assert_eq!(counts.get("PERMISSION_DENIED -"), Some(&4), "{counts:?}");
+    assert!(counts.contains_key("OK success") && counts.contains_key("- cancelled"), "{counts:?}");
+}
+
+fn metrics_have_grpc_status() {
+    let (fixture, _app) = start();
+    let target = fixture.proxied(MTLS);
+
+    // grpc-go sends a Trailers-Only response unless it has already sent a message, as it has in the last call.
+    for (method, messages, printed) in [
+        ("UnaryCall", "{}", ""),
+        ("UnaryCall", r#"{"responseStatus": {"code": 5}}"#, "Code: NotFound"),
+        ("UnaryCall", r#"{"responseStatus": {"code": 14}}"#, "Code: Unavailable"),
+        ("UnaryCall", r#"{"responseStatus": {"code": 99}}"#, "Code(99)"),
+        ("FullDuplexCall", r#"{"responseParameters": [{"size": 1}]} {"responseStatus": {"code": 13}}"#, "Internal"),
+    ] {
+        let mut command = grpcurl(&target);
+        command.args(["-cert", &target.cert, "-key", &target.key, "-d", messages]);
+        command.args([target.address(), format!("grpc.testing.TestService/{method}")]);
+
+        let output = run(fixture.dir(), &mut command);
+        assert!(output.success == printed.is_empty() && output.stderr.contains(printed), "{output:#?}");
+    }
+
+    let node = &fixture.node;
+    node.expect_records(5, &[("kind", "request"), ("rule", "x-calls")]);
+    node.wait_for_record(|record| record["grpc_status"] == 14 && record["bytes_out"] == 0);
+    node.wait_for_record(|record| record["grpc_status"] == 13 && record["bytes_out"] != 0);
+
+    let counts = node.sum_by("nova_requests_total", &["rule", "grpc_status", "result"]);
+    for labels in ["OK success", "NOT_FOUND success", "UNAVAILABLE failure", "UNKNOWN failure", "INTERNAL failure"] {
+        assert_eq!(counts.get(&format!("x-calls {labels}")), Some(&1), "{counts:?}");
+    }
+
+    let timed = node.sum_by("nova_request_duration_seconds_count", &["rule", "grpc_status"]);
+    assert_eq!(timed.get("x-calls INTERNAL"), Some(&1), "{timed:?}");
 }
 
 fn grpcurl_is_authorized_per_method() {

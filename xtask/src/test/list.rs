@@ -14,7 +14,7 @@ use crate::{paths, report};
 /// The supervisor's test binary that tests the library in process.
 const IN_PROCESS_TARGET: &str = "parts";
 /// The modules of the supervisor's tests that run on both of its HTTP/1 paths.
-const HTTP1_MODULES: [&str; 9] = [
+const HTTP1_MODULES: [&str; 10] = [
     "audit::close_reasons::",
     "egress::cases::",
     "egress::denials::",
@@ -23,6 +23,7 @@ const HTTP1_MODULES: [&str; 9] = [
     "endpoints::drain::",
     "failover::retries::",
     "http1::",
+    "observability::success_rate::",
     "responses::",
 ];
 

@@ -29,7 +29,7 @@ impl<L: Send, V: Send> Default for WorkloadCounters<L, V> {
 impl<L, V> WorkloadCounters<L, V>
 where
     L: Clone + Eq + Hash + Send,
-    V: Default + for<'a> AddAssign<&'a V> + Send,
+    V: Default + Send,
 {
     /// Applies `update` to the current thread's counter.
     pub fn update(&self, workload: &str, labels: L, update: impl FnOnce(&mut V)) {
@@ -40,8 +40,23 @@ where
         }
     }
 
+    /// Removes the counters of all threads, and passes each to `consume` with its workload and labels.
+    pub fn drain(&self, mut consume: impl FnMut(&str, L, V)) {
+        for shard in &self.0 {
+            let by_workload = std::mem::take(&mut *shard.lock());
+            for (workload, counts) in by_workload {
+                for (labels, count) in counts {
+                    consume(&workload, labels, count);
+                }
+            }
+        }
+    }
+
     /// Sums the counters of all threads, first discarding workloads for which `is_known` returns `false`.
-    pub fn sum(&self, is_known: impl Fn(&str) -> bool) -> BTreeMap<Box<str>, HashMap<L, V>> {
+    pub fn sum(&self, is_known: impl Fn(&str) -> bool) -> BTreeMap<Box<str>, HashMap<L, V>>
+    where
+        V: for<'a> AddAssign<&'a V>,
+    {
         let mut totals = BTreeMap::<Box<str>, HashMap<L, V>>::new();
         for shard in &self.0 {
             let mut shard = shard.lock();

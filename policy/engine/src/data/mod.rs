@@ -107,6 +107,16 @@ impl NodeData {
         declared.map(|(name, entry)| (name.as_str(), entry)).collect()
     }
 
+    /// Returns the IDs of the rules of all tenants.
+    pub fn rule_ids(&self) -> BTreeSet<&str> {
+        let tables = || self.egress.values().flat_map(Egress::tables).map(|(table, _is_udp)| table);
+        let to_hosts = tables().flat_map(Egress::rules);
+        let to_groups = tables().flat_map(|table| table.groups.values()).flatten();
+        let inbound = self.ingress.values().flat_map(BTreeMap::values).flat_map(IngressPort::rules);
+
+        to_hosts.chain(to_groups).chain(inbound).map(|rule| rule.id.as_str()).collect()
+    }
+
     /// Adds a separately compiled part of the same node's data.
     ///
     /// An entry replaces one with the same key, so parts must not share a subject, or a tenant that has `peers`.

@@ -383,6 +383,10 @@ impl Body for ResponseBody {
             Some(Ok(data)) => {
                 if let Some(trailers) = data.trailers_mut() {
                     strip_trailers(trailers);
+                    if let Some(record) = &mut forwarded.record {
+                        record.read_grpc_status(trailers);
+                    }
+
                     if let Some(inserts) = &forwarded.trailer_sink {
                         inserts.trailers(trailers);
                         forwarded.finish(Reason::Done);

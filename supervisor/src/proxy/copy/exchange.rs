@@ -141,6 +141,7 @@ pub(crate) async fn forward<R: OutboundRequest>(
 
     let id = upstream.is_supervisor_error(head.headers()).then(|| decision_id_header(&record));
     sanitize_response(&mut head, id);
+    record.read_grpc_status(head.headers());
 
     let upstream = PooledUpstream::new(upstream, pool);
     let body = ForwardedBody::new(body, is_bodiless, meter, record, upstream, in_flight, secret);

@@ -32,7 +32,7 @@ fn spent_node() -> Node {
 }
 
 pub(super) fn counter(node: &Node, name: &str, workload: &str) -> u64 {
-    let text = String::from_utf8(node.cli(&["metrics"]).stdout).unwrap();
+    let text = node.metrics();
     let prefix = format!(r#"{name}{{workload="{workload}",tenant="t"}} "#);
     text.lines().find_map(|line| line.strip_prefix(&prefix)).unwrap().parse().unwrap()
 }
@@ -64,6 +64,9 @@ fn summarizes_repeated_requests() {
         assert_eq!(sum(&records, "query_bytes"), REQUESTS);
         assert_eq!(counter(&node, "nova_audit_summarized_total", workload), sum(&records, "count"));
         assert_eq!(counter(&node, "nova_audit_throttled_total", workload), 0);
+
+        let results = node.sum_by("nova_requests_total", &["workload", "result"]);
+        assert_eq!(results[&format!("{workload} success")], REQUESTS);
 
         let summary = records.iter().find(|record| record["kind"] == "summary").unwrap();
         let full = node.wait_for_record(|record| record["decision_id"] == summary["repeated_id"]);

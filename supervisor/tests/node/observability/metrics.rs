@@ -64,10 +64,10 @@ fn exports_documented_metrics() {
             r#"nova_tls_handshake_failures_total{workload="service-a",tenant="t",pod="pod-a",kind="ingress",reason="no_client_cert"} 1"#,
             r#"nova_connections_total{workload="service-a",tenant="t",direction="ingress",verdict="deny",reason="no_grant"} 50"#,
             r#"nova_streams_total{workload="service-a",tenant="t",direction="ingress",verdict="allow",reason="rule"} 1"#,
-            r#"nova_requests_total{workload="service-a",tenant="t",direction="ingress",verdict="allow",reason="rule"} 3"#,
+            r#"nova_requests_total{workload="service-a",tenant="t",direction="ingress",verdict="allow",reason="rule",rule="x-to-a",status="2xx",grpc_status="",result="success"} 3"#,
             r#"nova_denials_total{workload="service-a",tenant="t",direction="ingress",verdict="deny",reason="l7_mismatch",rule=""} 1"#,
             r#"nova_denials_total{workload="service-a",tenant="t",direction="ingress",verdict="would_deny",reason="would_deny",rule="partner-to-a"} 1"#,
-            r#"nova_request_duration_seconds_count{workload="service-a",tenant="t",direction="ingress"} 4"#,
+            r#"nova_request_duration_seconds_count{workload="service-a",tenant="t",direction="ingress",rule="x-to-a",status="2xx",grpc_status=""} 3"#,
             r#"nova_endpoint_healthy{workload="service-a",tenant="t",pod="pod-a"} 1"#,
             r#"nova_upstream_ejections_total{workload="x",tenant="t",pod="pod-x",reason="upstream_refused"} 1"#,
             r#"nova_bundle_rejections_total{reason="bad_archive"} 1"#,
@@ -76,7 +76,7 @@ fn exports_documented_metrics() {
         ],
     );
     assert!(value(&address, "nova_decision_duration_seconds_count").unwrap() >= 55.0);
-    let latency = r#"nova_request_duration_seconds_sum{workload="service-a",tenant="t",direction="ingress"}"#;
+    let latency = r#"nova_request_duration_seconds_sum{workload="service-a",tenant="t",direction="ingress",rule="x-to-a",status="2xx",grpc_status=""}"#;
     assert!(value(&address, latency).unwrap() > 0.0);
     let response = get(&address, "/metrics");
     assert!(response.header("content-type").unwrap().starts_with("text/plain; version=0.0.4"));

@@ -5,6 +5,7 @@
 mod logging;
 mod metrics;
 mod stack;
+mod success_rate;
 mod warnings;
 
 use std::collections::BTreeSet;
@@ -12,7 +13,9 @@ use std::io::{Read, Write};
 use std::process::Command;
 
 use nova_testkit::programs::{installed, try_run};
-use nova_testkit::{HTTPS_PORT, Node, POD_X, RAW_PORT, dial, read_response, wait_for, wait_until, workspace_root};
+use nova_testkit::{
+    HTTPS_PORT, Node, POD_A, POD_X, RAW_PORT, dial, read_response, wait_for, wait_until, workspace_root,
+};
 use serde_json::{Value, json};
 
 use self::stack::{Stack, read};
@@ -49,6 +52,7 @@ fn alert_rules_pass_promtool() {
 #[ignore = "needs interop tools (Prometheus)"]
 fn queries_have_data_and_alerts_fire() {
     let mut stack = Stack::start();
+    stack.node.guest(POD_A).serve(success_rate::serve_by_path);
     send_allowed_traffic(&stack.node);
     wait_until("all targets are scraped", || !stack.query("count(sum_over_time(up[1m]) >= 2) == 5").is_empty());
     // The Kubernetes controller has no API server.
@@ -63,6 +67,8 @@ fn queries_have_data_and_alerts_fire() {
         send_all_traffic(&stack);
         firing.is_superset(expected)
     });
+    // The app's own errors are enough for this alert.
+    require_data(&stack, r#"ALERTS{alertname="NovaSuccessRateLow", direction="ingress", rule="x-to-a"}"#, []);
     check_dashboard(&stack);
     check_rules(&stack);
     run_documented_commands(&stack);
@@ -128,8 +134,17 @@ fn check_rules(stack: &Stack) {
 /// Runs the commands of the runbook and the monitoring guide on the failing node. Each must print something.
 fn run_documented_commands(stack: &Stack) {
     /// Commands that need a cluster, systemd, the node agent or a local node, or that the stack has already run.
-    const LEFT_OUT: [&str; 9] =
-        ["kubectl ", "journalctl ", "nova-agent ", "/var/l", "nova.tmp", "curl ", "promtool ", "prometheus ", "sed "];
+    const LEFT_OUT: [&str; 9] = [
+        "kubectl ",
+        "journalctl ",
+        "nova-agent ",
+        "/var/l",
+        "nova.tmp",
+        "curl ",
+        "promtool check ",
+        "prometheus ",
+        "sed ",
+    ];
     let traced = "GET http://other.test/ HTTP/1.1\r\nHost: other.test\r\n\
                   traceparent: 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01\r\n\r\n";
     assert_eq!(stack.node.connect_proxy(POD_X).round_trip(traced).status, 403);
@@ -137,13 +152,13 @@ fn run_documented_commands(stack: &Stack) {
 
     let pages = ["docs/operations/runbook.md", "docs/operations/monitoring.md"];
     let pages = pages.map(|page| std::fs::read_to_string(workspace_root().join(page)).unwrap()).concat();
-    let script = between(&pages, "```sh\n", "```").collect::<String>().replace("|\n", "|");
+    let script = between(&pages, "```sh\n", "```").collect::<String>().replace("|\n", "|").replace("\\\n", "");
     let commands = script.lines().map(str::trim).filter(|line| !LEFT_OUT.iter().any(|part| line.contains(part)));
     let commands: BTreeSet<_> = commands.filter(|line| !line.is_empty()).collect();
     assert!(commands.len() >= 12, "{commands:#?}");
     for command in commands {
         let output = stack.shell(&format!("id={}\n{command}", record["decision_id"]));
-        assert!(output.status.success() && !output.stdout.is_empty(), "{command}: {output:?}");
+        assert!(output.status.success() && !output.stdout.trim_ascii().is_empty(), "{command}: {output:?}");
     }
 }
 
@@ -209,6 +224,8 @@ fn send_all_traffic(stack: &Stack) {
     }
 
     let mut client = node.connect_https();
+    assert_eq!(client.round_trip(success_rate::get("status/500")).status, 500);
+    assert_eq!(client.round_trip(success_rate::get("head/200/14")).status, 200);
     assert_eq!([ORDER, "not HTTP\r\n\r\n"].map(|request| client.round_trip(request).status), [200, 400]);
 
     node.connect_mtls(None, HTTPS_PORT).and_then(|mut anonymous| anonymous.read_exact(&mut [0])).unwrap_err();

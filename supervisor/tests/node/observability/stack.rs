@@ -111,8 +111,10 @@ impl Stack {
             format!("{name}() (cd '{dir}'; [ $1 = check ] || set -- \"$@\" --socket {socket}; '{program}' \"$@\")\n")
         });
 
+        let script = script.replace("localhost:9090", &self.prometheus);
+
         let mut bash = Command::new("bash");
-        bash.args(["-eo", "pipefail", "-c", &(functions.concat() + script)]).current_dir(self.node.dir.path());
+        bash.args(["-eo", "pipefail", "-c", &(functions.concat() + &script)]).current_dir(self.node.dir.path());
         bash.output().unwrap()
     }
 
@@ -152,7 +154,7 @@ fn write_inputs(dir: &Path, node: &Node, syscalls: &str) {
 
 /// Serves the output of `nova-supervisor metrics`, like the Kubernetes agent or a textfile collector.
 fn serve_merged_metrics(node: &Node) -> String {
-    let body = String::from_utf8(node.cli(&["metrics"]).stdout).unwrap();
+    let body = node.metrics();
     let head = "HTTP/1.1 200 OK\r\nContent-Type: text/plain; version=0.0.4";
     let response = format!("{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     let server = Upstream::start("127.0.0.1:0", move |mut stream| {

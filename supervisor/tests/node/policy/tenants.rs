@@ -69,10 +69,12 @@ fn rule_grants_nothing_to_namesake() {
     let counter = |tenant, outcome| {
         format!("nova_requests_total{{workload=\"x\",tenant=\"{tenant}\",direction=\"egress\",{outcome}}} 2")
     };
-    let expected =
-        [counter("t", r#"verdict="allow",reason="rule""#), counter("u", r#"verdict="deny",reason="no_grant""#)];
+    let expected = [
+        counter("t", r#"verdict="allow",reason="rule",rule="call",status="2xx",grpc_status="",result="success""#),
+        counter("u", r#"verdict="deny",reason="no_grant",rule="",status="4xx",grpc_status="",result="""#),
+    ];
     wait_until("each tenant has its own counters", || {
-        let metrics = String::from_utf8(node.cli(&["metrics"]).stdout).unwrap();
+        let metrics = node.metrics();
         expected.iter().all(|line| metrics.contains(line))
     });
 }

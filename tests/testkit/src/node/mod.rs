@@ -9,6 +9,7 @@ mod file_agent;
 pub(crate) mod guest;
 pub mod muxer;
 pub(crate) mod options;
+mod metrics;
 pub mod pair;
 pub mod relay;
 pub mod svids;

@@ -79,6 +79,8 @@ fn explains_and_allows_selected_denial() {
     terminal.expect("Enter", "/third x2");
     let app = &host.json("top --json")["workloads"][0];
     assert!(app["name"] == "app" && app["denied"].as_u64() >= Some(1) && app["p99_us"].is_u64(), "{app}");
+    assert!(app["outbound_success_percent"] == 100.0 && app["requests"][0]["status"] == "2xx", "{app}");
+    assert!(terminal.expect("", " 100% ").contains("DENIED FAILED\n"));
 
     // The supervisor rejects most of these in a request, so the record is also written to a log directly.
     let hostile = format!("\x1b]2;owned\x07\x1b[2J\u{9b}31m\u{202e}\r\n{}", "\u{754c}".repeat(2000));

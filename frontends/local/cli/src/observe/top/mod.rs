@@ -1,6 +1,7 @@
 //! `nova top`: traffic and denials, derived from the audit logs.
 
 mod model;
+mod requests;
 mod view;
 
 use std::io::{IsTerminal, stdin, stdout};
@@ -25,8 +26,8 @@ use super::allow::{self, PendingGrant};
 use super::event::{Event, may_be_failure};
 use super::log;
 use super::why;
+use crate::node;
 use crate::output::{self, now_ms};
-use crate::{node, ps};
 
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 /// Lines before the window that are searched for denials, per log. It limits the time to start.
@@ -54,8 +55,6 @@ struct Row {
     name: String,
     #[serde(flatten)]
     state: State,
-    #[serde(skip)]
-    status: String,
     #[serde(flatten)]
     stats: Stats,
 }
@@ -177,7 +176,7 @@ impl Top {
             let state = status.state;
             let stats = self.model.stats(&workload.pod_uid, now.saturating_sub(workload.created_at / 1000));
             if state.is_active() || stats.inbound_per_s + stats.outbound_per_s > 0.0 {
-                self.rows.push(Row { name: workload.spec.name, status: ps::describe(&state), state, stats });
+                self.rows.push(Row { name: workload.spec.name, state, stats });
             }
         }
 

@@ -6,6 +6,7 @@ use std::time::UNIX_EPOCH;
 use nova_audit::{Direction, Outcome, RecordKind};
 use serde::Serialize;
 
+use super::requests::RequestCounts;
 use crate::observe::event::Event;
 
 /// The period that rates, percentiles and counts cover, in seconds.
@@ -30,6 +31,7 @@ struct Bucket {
     failed: u64,
     /// Requests by duration in microseconds, rounded to two digits so that there are few keys.
     durations: BTreeMap<u64, u64>,
+    requests: RequestCounts,
 }
 
 /// A denied or failed call, and its repetitions.
@@ -44,10 +46,13 @@ pub(super) struct Denial {
 pub(super) struct Stats {
     pub(super) inbound_per_s: f64,
     pub(super) outbound_per_s: f64,
+    pub(super) inbound_success_percent: Option<f64>,
+    pub(super) outbound_success_percent: Option<f64>,
     pub(super) p50_us: Option<u64>,
     pub(super) p99_us: Option<u64>,
     pub(super) denied: u64,
     pub(super) failed: u64,
+    pub(super) requests: RequestCounts,
 }
 
 impl Model {
@@ -70,6 +75,8 @@ impl Model {
         let Some(buckets) = self.traffic.get_mut(event.pod_uid()) else { return };
 
         let bucket = buckets.entry(second).or_default();
+        bucket.requests.add(event.network(), event.count());
+
         match event.outcome() {
             Outcome::Unused => return,
             Outcome::Denied => bucket.denied += event.count(),
@@ -127,14 +134,22 @@ impl Model {
             *durations.entry(*duration).or_default() += count;
         }
 
+        let mut requests = RequestCounts::default();
+        for bucket in buckets() {
+            requests.merge(&bucket.requests);
+        }
+
         let rate = |count: u64| count as f64 / age.clamp(1, WINDOW_SECS) as f64;
         Stats {
             inbound_per_s: rate(buckets().map(|bucket| bucket.inbound).sum()),
             outbound_per_s: rate(buckets().map(|bucket| bucket.outbound).sum()),
+            inbound_success_percent: requests.success_percent(Direction::Ingress),
+            outbound_success_percent: requests.success_percent(Direction::Egress),
             p50_us: percentile(&durations, 50),
             p99_us: percentile(&durations, 99),
             denied: buckets().map(|bucket| bucket.denied).sum(),
             failed: buckets().map(|bucket| bucket.failed).sum(),
+            requests,
         }
     }
 
@@ -224,6 +239,45 @@ mod tests {
 
         let stats = model.stats("p", 1000);
         assert_eq!((stats.outbound_per_s, stats.p99_us), (2.0, None));
+    }
+
+    #[test]
+    fn success_rate_follows_statuses() {
+        let mut model = Model::default();
+        model.track(["p"].into_iter(), 100);
+
+        for changes in [
+            // Six successes.
+            json!({"kind": "summary", "repeated_kind": "request", "count": 4}),
+            json!({"status": 404}),
+            json!({"kind": "open", "status": 101, "verdict": "would_deny"}),
+            // Two failures.
+            json!({"status": 500}),
+            json!({"grpc_status": 14}),
+            // Neither.
+            json!({"kind": "close", "status": 101, "verdict": "would_deny"}),
+            json!({"kind": "open", "phase": "opaque", "method": "CONNECT"}),
+            json!({"verdict": "deny", "status": 403}),
+            json!({"close": "aborted"}),
+        ] {
+            let mut record = json!({
+                "time": "1970-01-01T00:01:40.5Z", "kind": "request", "direction": "ingress", "phase": "request",
+                "pod_uid": "p", "method": "GET", "rule": "r", "verdict": "allow", "reason": "rule", "status": 200,
+                "close": "done",
+            });
+            record.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
+            model.count(&Event::parse(&record.to_string()).unwrap(), 100);
+        }
+
+        let stats = model.stats("p", 1000);
+        assert_eq!(stats.inbound_success_percent, Some(75.0));
+        assert_eq!(stats.outbound_success_percent, None);
+
+        let unavailable = json!({
+            "direction": "ingress", "rule": "r", "status": "2xx", "grpc_status": "UNAVAILABLE", "result": "failure",
+            "count": 1,
+        });
+        assert!(json!(stats.requests).as_array().unwrap().contains(&unavailable));
     }
 
     #[test]

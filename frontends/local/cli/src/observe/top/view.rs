@@ -1,6 +1,7 @@
 //! Draws the screen. All variable text is reduced to printable ASCII, so one byte takes one cell.
 
 use nova_audit::Outcome;
+use nova_local_api::State;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::Stylize;
@@ -11,6 +12,7 @@ use super::model::{WINDOW_SECS, unix_second};
 use super::{Dialog, Row, Top};
 use crate::observe::event::Event;
 use crate::output::{self, escape, truncate};
+use crate::ps;
 
 const MIN_WIDTH: u16 = 40;
 const MIN_HEIGHT: u16 = 8;
@@ -54,7 +56,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, top: &mut Top) {
 fn draw_tables(frame: &mut Frame<'_>, area: Rect, top: &Top) {
     let width = usize::from(area.width);
     let header = |text: String| Line::from(format!("{text:width$}").reversed());
-    let columns = ["WORKLOAD", "STATUS", "IN/S", "OUT/S", "P50", "P99", "DENIED", "FAILED"];
+    let columns = ["WORKLOAD", "STATUS", "IN/S", "OK", "OUT/S", "OK", "P50", "P99", "DENIED", "FAILED"];
     let mut lines = vec![header(workload_columns(columns))];
 
     let room = usize::from(area.height / 2) - 1;
@@ -81,13 +83,15 @@ fn draw_tables(frame: &mut Frame<'_>, area: Rect, top: &Top) {
     frame.render_stateful_widget(List::new(denials), list, &mut ListState::default().with_selected(selected));
 }
 
-fn workload_line(Row { name, status, stats, .. }: &Row) -> Line<'static> {
+fn workload_line(Row { name, state, stats }: &Row) -> Line<'static> {
     let rate = |rate: f64| format!("{rate:.0$}", if rate < 100.0 { 1 } else { 0 });
     let cells = [
         truncate(&escape(name), NAME_WIDTH),
-        escape(status),
+        format_state(state),
         rate(stats.inbound_per_s),
+        format_percent(stats.inbound_success_percent),
         rate(stats.outbound_per_s),
+        format_percent(stats.outbound_success_percent),
         format_duration(stats.p50_us),
         format_duration(stats.p99_us),
         stats.denied.to_string(),
@@ -95,7 +99,25 @@ fn workload_line(Row { name, status, stats, .. }: &Row) -> Line<'static> {
     ];
 
     let line = Line::from(workload_columns(cells.each_ref().map(String::as_str)));
-    if stats.denied + stats.failed > 0 { line.yellow() } else { line }
+    if stats.denied + stats.failed > 0 || stats.requests.has_failures() { line.yellow() } else { line }
+}
+
+/// Shortens the status of `nova ps` to fit its column.
+fn format_state(state: &State) -> String {
+    match state {
+        State::Running { is_healthy: Some(true), .. } => "healthy".to_owned(),
+        State::Running { is_healthy: Some(false), .. } => "unhealthy".to_owned(),
+        State::Restarting { .. } => "restarting".to_owned(),
+        _ => ps::describe(state),
+    }
+}
+
+/// Rounds down, so that 100% means that no request failed.
+fn format_percent(percent: Option<f64>) -> String {
+    match percent {
+        None => "-".to_owned(),
+        Some(percent) => format!("{}%", percent.floor()),
+    }
 }
 
 fn format_duration(micros: Option<u64>) -> String {
@@ -107,8 +129,10 @@ fn format_duration(micros: Option<u64>) -> String {
     }
 }
 
-fn workload_columns([name, status, inbound, outbound, p50, p99, denied, failed]: [&str; 8]) -> String {
-    format!("  {name:NAME_WIDTH$} {status:20} {inbound:>6} {outbound:>6} {p50:>6} {p99:>6} {denied:>6} {failed:>6}")
+fn workload_columns(cells: [&str; 10]) -> String {
+    let [name, status, inbound, inbound_ok, outbound, outbound_ok, p50, p99, denied, failed] = cells;
+    let rates = format!("{inbound:>5} {inbound_ok:>4} {outbound:>5} {outbound_ok:>4}");
+    format!("  {name:NAME_WIDTH$} {status:12} {rates} {p50:>6} {p99:>6} {denied:>6} {failed:>6}")
 }
 
 fn denial_line(event: &Event, is_selected: bool, width: usize) -> Line<'static> {
