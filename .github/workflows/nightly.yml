@@ -24,6 +24,7 @@ jobs:
           - variants
           - long
           - memcheck
+          - collector
           - images
           - agents
           - docker

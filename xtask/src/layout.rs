@@ -9,6 +9,7 @@
 //! share/{man,bash-completion,fish,zsh}
 //! share/doc/nova-runtime                the documentation and licences
 //! share/nova-runtime/apparmor           the profile that apparmor.sh installs
+//! share/nova-runtime/audit-export.yaml  the Collector's configuration, from the chart
 //! share/nova-runtime/etc                the sample of /etc/nova
 //! ```
 //!
@@ -68,7 +69,9 @@ const EXAMPLE_OUTPUTS: [&str; 3] = ["bin", "novalet", "supervisorv1"];
 /// The protocols that a platform implements. The directory's third file is SPIRE's.
 const PROTOS: [&str; 2] = ["control.proto", "node.proto"];
 /// Files in `deploy` and their destinations. They are written for the prefix `/usr`.
-const SYSTEMD_FILES: [(&str, &str); 6] = [
+const SYSTEMD_FILES: [(&str, &str); 8] = [
+    ("helm/nova/files/audit-export.yaml", "share/nova-runtime/audit-export.yaml"),
+    ("systemd/nova-audit-export.service", "lib/systemd/system/nova-audit-export.service"),
     ("systemd/nova-agent.service", "lib/systemd/system/nova-agent.service"),
     ("systemd/nova-network.service", "lib/systemd/system/nova-network.service"),
     ("systemd/nova-supervisor@.service", "lib/systemd/system/nova-supervisor@.service"),

@@ -136,6 +136,19 @@ csi:
 metrics:
   enabled: false
 
+# Runs an OpenTelemetry Collector on each node, which sends the audit logs. See docs/operations/audit-export.md.
+auditExport:
+  enabled: false
+  image: otel/opentelemetry-collector-k8s:0.165.0
+  # Settings of the Collector's otlp_http exporter, such as `tls` and `headers`.
+  exporter:
+    # The URL of an OTLP/HTTP receiver, without /v1/logs.
+    endpoint: ""
+  # A Secret in the release's namespace, which is mounted at /etc/nova/audit-export.
+  secret: ""
+  resources:
+    requests: {cpu: 20m, memory: 64Mi}
+
 # The pods of `helm test`.
 test:
   tolerations: []

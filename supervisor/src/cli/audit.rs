@@ -1,4 +1,4 @@
-//! `audit verify` and `audit export`. Both work offline.
+//! The `audit` commands, which need no running supervisor.
 
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write};
@@ -11,6 +11,7 @@ use nova_daemon::files;
 use nova_daemon::terminal::{self, CliError, cell};
 use serde_json::json;
 
+use super::decision_log::DecisionLogArgs;
 use super::export::{ExportSummary, Exporter};
 
 /// Number of records between updates of the progress line.
@@ -42,6 +43,11 @@ pub(crate) enum AuditCommand {
         #[arg(long, value_name = "DIR")]
         out: PathBuf,
     },
+    /// Print the decisions in OPA's decision log format
+    ///
+    /// Prints one JSON event per line, and does not verify the hash chain. Warns about each line that is torn or whose
+    /// input was modified, and exits with code 1 if there was one.
+    Decisions(DecisionLogArgs),
 }
 
 #[derive(Args)]
@@ -61,6 +67,11 @@ pub(crate) struct LogArgs {
     /// Use this if you or logrotate removed old files.
     #[arg(long)]
     partial: bool,
+    /// Accept repeated lines in any order, as a log collector delivers them
+    ///
+    /// Takes one uncompressed file with the lines of one log.
+    #[arg(long)]
+    unordered: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -81,6 +92,7 @@ impl AuditCommand {
                 report.faults.is_empty()
             }
             Self::Export { log, bundles, out } => export(&log, &bundles, &out)?,
+            Self::Decisions(args) => args.print()?,
         };
         Ok(if is_ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
@@ -89,13 +101,20 @@ impl AuditCommand {
 impl LogArgs {
     fn verify(&self, mut visit: impl FnMut(&Path, u64, &[u8])) -> Result<VerifyReport, CliError> {
         let mut records = 0;
-        let report = audit::verify_log(&self.files, self.known.as_deref(), |path, number, line| {
+        let visit = |path: &Path, number, line: &[u8]| {
             records += 1;
             if records % PROGRESS_INTERVAL == 0 {
                 show_progress(&format!("{records} records read"));
             }
             visit(path, number, line);
-        });
+        };
+
+        let known = self.known.as_deref();
+        let report = match self.files.as_slice() {
+            files if !self.unordered => audit::verify_log(files, known, visit),
+            [file] => audit::verify_unordered(file, known, visit).map_err(|error| (file.clone(), error)),
+            _ => return Err(CliError::BadInput("--unordered takes one file; concatenate the parts of the log".into())),
+        };
 
         show_progress("");
         let mut report = report.map_err(|(file, error)| {

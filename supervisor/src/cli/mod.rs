@@ -2,6 +2,7 @@
 
 mod audit;
 mod check;
+mod decision_log;
 mod export;
 mod input;
 mod tables;
@@ -87,7 +88,7 @@ pub(crate) enum Command {
         /// ID from the x-nova-decision-id header or an audit record
         decision_id: String,
     },
-    /// Verify or export the audit log
+    /// Verify, export or follow the audit log
     #[command(subcommand, after_help = EXIT_CODES)]
     Audit(audit::AuditCommand),
 }

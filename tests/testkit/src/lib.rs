@@ -7,6 +7,7 @@
 
 #![allow(clippy::panic, clippy::unwrap_used, reason = "tests fail by panicking")]
 
+pub mod audit_export;
 mod audit_schema;
 mod free_port;
 pub mod json_schema;

@@ -7,8 +7,8 @@ use anyhow::Context;
 use super::prerequisites::HostRequirement::{self, Root, UserNamespaces};
 use super::prerequisites::{Prerequisite, Tier};
 use crate::tools::ToolSet::{
-    self, Agents, Arm64, Cluster, Dist, Docker, Images, Installation, Interop, Kubernetes, Kvm, Lab, Memcheck, Microvm,
-    Namespaces, Nova, Registry, Spire, Switch, Systemd,
+    self, Agents, Arm64, Cluster, Collector, Dist, Docker, Images, Installation, Interop, Kubernetes, Kvm, Lab,
+    Memcheck, Microvm, Namespaces, Nova, Registry, Spire, Switch, Systemd,
 };
 
 /// The package of the whole-system tests, which has a module for each front end.
@@ -33,13 +33,14 @@ pub(super) const SUITES: &[Group] = &[
     suite("variants",    Tier::All, &[Root, UserNamespaces], &[Namespaces, Lab, Interop, Spire, Switch, Microvm, Nova, Registry]),
     suite("long",        Tier::All, &[UserNamespaces], &[Namespaces, Lab, Interop]),
     suite("memcheck",    Tier::All, &[Root, UserNamespaces], &[Namespaces, Memcheck]),
+    suite("collector",   Tier::All, &[Root], &[Namespaces, Lab, Collector]),
     suite("images",      Tier::All, &[Root], &[Namespaces, Lab, Microvm, Nova, Registry, Images]),
     suite("agents",      Tier::All, &[Root, UserNamespaces], &[Namespaces, Lab, Microvm, Nova, Registry, Agents]),
     suite("docker",      Tier::All, &[Root, UserNamespaces], &[Namespaces, Lab, Microvm, Nova, Registry, Docker]),
     suite("containment", Tier::All, &[Root], &[Namespaces, Lab, Microvm]),
     suite("node-vm",     Tier::All, &[Root], &[Namespaces, Lab, Microvm]),
     suite("two-nodes",   Tier::All, &[Root], &[Namespaces, Lab, Interop, Spire, Kubernetes, Cluster]),
-    suite("package",     Tier::All, &[Root, UserNamespaces], &[Namespaces, Lab, Microvm, Nova, Dist, Systemd, Installation]),
+    suite("package",     Tier::All, &[Root, UserNamespaces], &[Namespaces, Lab, Microvm, Nova, Dist, Systemd, Installation, Collector]),
     suite("platform",    Tier::All, &[Root], &[Namespaces, Lab, Interop, Microvm, Nova, Spire, Switch, Installation]),
     suite("kvm",         Tier::All, &[Root], &[Microvm, Nova, Kvm]),
     suite("arm64",       Tier::All, &[Root], &[Microvm, Arm64]),

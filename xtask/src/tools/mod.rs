@@ -15,8 +15,8 @@ use anyhow::Context;
 
 use self::Tool::{Cached, GoClients, Kernel, Library, NodePackages, Package, Packages};
 use self::ToolSet::{
-    Agents, Arm64, Bench, Build, Cluster, Dist, Docker, Images, Installation, Interop, Kubernetes, Kvm, Lab, LocalDemo,
-    Memcheck, Microvm, Namespaces, Nova, Registry, Spire, Switch, Systemd,
+    Agents, Arm64, Bench, Build, Cluster, Collector, Dist, Docker, Images, Installation, Interop, Kubernetes, Kvm, Lab,
+    LocalDemo, Memcheck, Microvm, Namespaces, Nova, Registry, Spire, Switch, Systemd,
 };
 use self::packages::PackageSet;
 use self::pinned::Pinned;
@@ -52,6 +52,8 @@ pub(crate) enum ToolSet {
     Kubernetes,
     /// The rest of a Kubernetes cluster, and the tools that build its images
     Cluster,
+    /// The OpenTelemetry Collector
+    Collector,
     /// Valgrind
     Memcheck,
     /// Open vSwitch
@@ -105,6 +107,8 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Agents, Bench, Docker, Interop, Registry], Package("pip3", "python3-pip")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/requests/api.py", "python3-requests")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/jsonschema/validators.py", "python3-jsonschema")),
+    (&[Interop], Package("/usr/lib/python3/dist-packages/authlib/consts.py", "python3-authlib")),
+    (&[Interop], Package("/usr/lib/python3/dist-packages/flask/app.py", "python3-flask")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/socks.py", "python3-socks")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/httpx/_api.py", "python3-httpx")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/h2/config.py", "python3-h2")),
@@ -160,7 +164,8 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Microvm], Cached(&pinned::VHOST)),
     (&[Interop], Cached(&pinned::VAULT)),
     (&[Interop], Cached(&pinned::OPA)),
-    (&[Interop], Package("jq", "jq")),
+    (&[Collector, Interop], Package("jq", "jq")),
+    (&[Collector], Cached(&pinned::OTELCOL)),
     (&[Interop], Cached(&pinned::PROMETHEUS)),
     (&[Interop], Cached(&pinned::H2SPEC)),
     (&[Interop], Cached(&pinned::GRPCURL)),

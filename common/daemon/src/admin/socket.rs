@@ -62,7 +62,7 @@ pub struct AdminSocket {
 }
 
 impl AdminSocket {
-    /// Binds `path` with mode 0660, replacing a stale socket.
+    /// Binds `path` with mode 0600, replacing a stale socket.
     ///
     /// # Errors
     /// Fails if the directory is unsafe, or if the path belongs to another user or a running daemon.
@@ -77,7 +77,7 @@ impl AdminSocket {
         let _ = fs::remove_file(&temp_path);
         let listener = unix::listen(&temp_path).map_err(to_error)?;
 
-        let renamed = fs::set_permissions(&temp_path, fs::Permissions::from_mode(0o660))
+        let renamed = fs::set_permissions(&temp_path, fs::Permissions::from_mode(0o600))
             .and_then(|()| fs::symlink_metadata(&temp_path))
             .and_then(|meta| fs::rename(&temp_path, path).map(|()| (meta.dev(), meta.ino())));
         let inode = renamed.map_err(|error| {

@@ -30,7 +30,7 @@ const TORN_PREFIX: &[u8] = b"{\"kind\":\"torn\",\"sha256\":\"";
 /// The start of the record of a file that retention deleted.
 const DELETED_PREFIX: &[u8] = b"{\"kind\":\"deleted\",";
 /// The `previous` hash of the first line of a chain.
-const GENESIS_HASH: Hash = [0; 32];
+pub(super) const GENESIS_HASH: Hash = [0; 32];
 /// Maximum number of faults or torn lines that are reported individually.
 const MAX_REPORTED: usize = 100;
 /// Number of bytes at the end of a file to search for a chained line.
@@ -41,7 +41,7 @@ const MAX_GAP: u64 = 64 << 20;
 const WRITER_RETRIES: usize = 3;
 const WRITER_DELAY: Duration = Duration::from_millis(50);
 
-type Hash = [u8; 32];
+pub(super) type Hash = [u8; 32];
 type Snapshot = Box<dyn Read>;
 
 /// The hash of the most recent line in the chain.
@@ -233,7 +233,7 @@ fn verify_opened(
     known: Option<&str>,
     mut visit: impl FnMut(&Path, u64, &[u8]),
 ) -> Result<VerifyReport, (PathBuf, io::Error)> {
-    let mut verifier = Verifier { known, ..Verifier::default() };
+    let mut verifier = Verifier::new(known);
     for (path, file) in files.iter().zip(opened) {
         let visit = |number, segment: Segment<'_>| match segment {
             Segment::Line { text, previous } => {
@@ -248,10 +248,7 @@ fn verify_opened(
         scanned.map_err(|error| (path.clone(), error))?;
     }
 
-    verifier.report_gaps();
-    verifier.report.files = files.len();
-    verifier.report.last = verifier.last_line.map(|(hash, ..)| hex::encode(hash)).unwrap_or_default();
-    Ok(verifier.report)
+    Ok(verifier.finish(files.len()))
 }
 
 /// Opens a file at its current length. A write that is in progress must not look like a torn line.
@@ -276,8 +273,8 @@ fn snapshot(path: &Path) -> io::Result<Snapshot> {
 }
 
 #[derive(Default)]
-struct Verifier<'a> {
-    report: VerifyReport,
+pub(super) struct Verifier<'a> {
+    pub(super) report: VerifyReport,
     known: Option<&'a str>,
     /// The hash that the first line refers to, unless it starts the chain.
     missing_start: Option<Hash>,
@@ -290,9 +287,19 @@ struct Verifier<'a> {
 }
 
 impl<'a> Verifier<'a> {
+    pub(super) fn new(known: Option<&'a str>) -> Self {
+        Self { known, ..Self::default() }
+    }
+
+    pub(super) fn finish(mut self, files: usize) -> VerifyReport {
+        self.report_gaps();
+        self.report.files = files;
+        self.report.last = self.last_line.map(|(hash, ..)| hex::encode(hash)).unwrap_or_default();
+        self.report
+    }
+
     fn visit_line(&mut self, text: &[u8], previous: Hash, path: &'a Path, number: u64) {
-        let covered = text.strip_prefix(TORN_PREFIX).and_then(|rest| decode(rest.get(..2 * size_of::<Hash>())?));
-        match covered.map(|covered| self.gaps.iter().position(|(gap, _)| *gap == covered)) {
+        match covered_gap(text).map(|covered| self.gaps.iter().position(|(gap, _)| *gap == covered)) {
             Some(Some(index)) => {
                 let (_, location) = self.gaps.remove(index);
                 push_limited(&mut self.report.torn, || location);
@@ -308,10 +315,7 @@ impl<'a> Verifier<'a> {
         }
 
         match self.last_line {
-            None => {
-                self.report.begins_inside = previous != GENESIS_HASH;
-                self.missing_start = self.report.begins_inside.then_some(previous);
-            }
+            None => {}
             Some((last_hash, ..)) if previous == last_hash => {}
             Some(_) if previous == GENESIS_HASH && number == 1 => push_limited(&mut self.report.faults, || {
                 format!("{} starts a new chain; verify the files before it separately", location(path, number))
@@ -323,6 +327,16 @@ impl<'a> Verifier<'a> {
                 };
                 format!("{} does not chain to {}: {cause}", location(path, number), location(file, line_number))
             }),
+        }
+
+        self.add_line(text, previous, path, number);
+    }
+
+    /// Adds a line whose link to the one before it has been checked.
+    pub(super) fn add_line(&mut self, text: &[u8], previous: Hash, path: &'a Path, number: u64) {
+        if self.last_line.is_none() {
+            self.report.begins_inside = previous != GENESIS_HASH;
+            self.missing_start = self.report.begins_inside.then_some(previous);
         }
 
         if self.report.deleted_start.is_none()
@@ -397,21 +411,27 @@ fn scan(mut reader: impl BufRead, mut visit: impl FnMut(u64, Segment<'_>)) -> io
 }
 
 /// Appends an entry unless `list` already holds `MAX_REPORTED` entries.
-fn push_limited(list: &mut Vec<String>, entry: impl FnOnce() -> String) {
+pub(super) fn push_limited(list: &mut Vec<String>, entry: impl FnOnce() -> String) {
     if list.len() < MAX_REPORTED {
         list.push(entry());
     }
 }
 
-fn location(path: &Path, number: u64) -> String {
+pub(super) fn location(path: &Path, number: u64) -> String {
     format!("{}:{number}", path.display())
 }
 
 /// Parses the `previous` hash at the end of a line.
-fn previous_hash(text: &[u8]) -> Option<Hash> {
+pub(super) fn previous_hash(text: &[u8]) -> Option<Hash> {
     let text = text.strip_suffix(b"\"}")?;
     let (start, digits) = text.split_at_checked(text.len().checked_sub(2 * size_of::<Hash>())?)?;
     if start.ends_with(PREVIOUS_FIELD) { decode(digits) } else { None }
+}
+
+/// Returns the hash of the gap that a line covers, if it is a `torn` record.
+pub(super) fn covered_gap(text: &[u8]) -> Option<Hash> {
+    let rest = text.strip_prefix(TORN_PREFIX)?;
+    decode(rest.get(..2 * size_of::<Hash>())?)
 }
 
 fn decode(digits: &[u8]) -> Option<Hash> {
@@ -420,7 +440,7 @@ fn decode(digits: &[u8]) -> Option<Hash> {
     Some(hash)
 }
 
-fn hash(text: &[u8]) -> Hash {
+pub(super) fn hash(text: &[u8]) -> Hash {
     to_hash(digest(&SHA256, text))
 }
 
@@ -428,7 +448,7 @@ fn to_hash(digest: Digest) -> Hash {
     digest.as_ref().try_into().expect("a SHA-256 digest has 32 bytes")
 }
 
-fn strip_newline(line: &[u8]) -> &[u8] {
+pub(super) fn strip_newline(line: &[u8]) -> &[u8] {
     line.strip_suffix(b"\n").unwrap_or(line)
 }
 

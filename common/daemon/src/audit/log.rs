@@ -46,7 +46,7 @@ pub struct RecordBuffer {
 }
 
 impl AuditLog {
-    /// Opens `path` for appending (mode 0600) and starts the writer thread.
+    /// Opens `path` for appending and starts the writer thread. New files have mode 0600, or 0640 in a setgid directory.
     ///
     /// # Errors
     /// Fails if the path cannot be opened or has an unsupported file type.

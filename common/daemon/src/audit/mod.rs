@@ -13,6 +13,7 @@ mod reader;
 mod retention;
 mod rotation;
 mod search;
+mod unordered;
 mod writer;
 
 pub use chain::{Deletion, VerifyReport, verify_log};
@@ -23,4 +24,5 @@ pub use reader::{LogReader, ReadLogError};
 pub use retention::LogLimits;
 pub use rotation::rotations;
 pub use search::{LogTail, find};
+pub use unordered::verify_unordered;
 pub use writer::LogDescription;

@@ -1,6 +1,6 @@
 //! An append-only log file that rotates itself, and tolerates external rotation, deletion and a full disk.
 
-use std::fs::{File, FileType, Metadata, OpenOptions, TryLockError};
+use std::fs::{File, FileType, Metadata, OpenOptions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
+use nix::libc;
 use nova_audit::LogRecord;
 
 use super::chain::Chain;
@@ -43,7 +44,7 @@ pub(super) struct LogFile {
 }
 
 impl LogFile {
-    /// Opens `path` with mode 0600.
+    /// Opens `path`, and creates it if necessary.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let mut output = Self {
             path: path.to_owned(),
@@ -251,18 +252,50 @@ fn open(path: &Path) -> io::Result<File> {
 
     // The path may have been replaced since the check, for example by a FIFO, so the open must not block.
     let flags = OFlag::O_NONBLOCK | OFlag::O_NOCTTY;
-    let file = OpenOptions::new().create(true).append(true).mode(0o600).custom_flags(flags.bits()).open(path)?;
+    let mode = if is_shared_with_group(path) { 0o640 } else { 0o600 };
+    let file = OpenOptions::new().create(true).append(true).mode(mode).custom_flags(flags.bits()).open(path)?;
     let kind = file.metadata()?.file_type();
     check_file_type(kind)?;
 
-    // The kernel releases the lock however the process exits. File systems without locking get no protection.
-    if kind.is_file() && matches!(file.try_lock(), Err(TryLockError::WouldBlock)) {
-        return Err(io::Error::other("locked by another process; each instance needs a log of its own"));
+    if kind.is_file() {
+        exclude_other_writers(&file)?;
     }
 
     // Clear `O_NONBLOCK`. Writes to a device may block, which `LogHealth` detects.
     fcntl(&file, FcntlArg::F_SETFL(OFlag::O_APPEND))?;
     Ok(file)
+}
+
+/// Returns whether the log's directory is setgid. The kernel then gives new files the directory's group, so the daemon
+/// need not be a member, which would let it read the logs of other daemons.
+fn is_shared_with_group(path: &Path) -> bool {
+    let path = rotation::resolve(path);
+    std::fs::metadata(files::parent_dir(&path)).is_ok_and(|dir| dir.mode() & libc::S_ISGID != 0)
+}
+
+/// Locks `file` until it is closed. It stays unlocked if a reader has locked it, or its file system has no locks.
+///
+/// A reader must not keep the writer out. Any reader can take an exclusive flock(2), but a write lock of fcntl(2)
+/// requires write access.
+fn exclude_other_writers(file: &File) -> io::Result<()> {
+    let write_lock = whole_file_lock(libc::F_WRLCK)?;
+    if fcntl(file, FcntlArg::F_OFD_SETLK(&write_lock)).is_ok() {
+        return Ok(());
+    }
+
+    // Only a write lock conflicts with a read lock.
+    let mut conflict = whole_file_lock(libc::F_RDLCK)?;
+    let has_locks = fcntl(file, FcntlArg::F_OFD_GETLK(&mut conflict)).is_ok();
+    if has_locks && conflict.l_type == write_lock.l_type {
+        return Err(io::Error::other("locked by another process; each instance needs a log of its own"));
+    }
+
+    Ok(())
+}
+
+fn whole_file_lock(kind: libc::c_int) -> io::Result<libc::flock> {
+    let l_type = kind.try_into().map_err(io::Error::other)?;
+    Ok(libc::flock { l_type, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 })
 }
 
 /// Checks that a log may be written to a file of this type. Pipes and sockets are rejected because they store nothing
@@ -292,6 +325,7 @@ fn ends_with_newline(path: &Path) -> io::Result<bool> {
 #[cfg(test)]
 mod tests {
     use std::fs;
+    use std::os::unix::fs::PermissionsExt;
 
     use nova_testkit::wait_until;
 
@@ -326,6 +360,30 @@ mod tests {
         assert!(error.contains("each instance needs a log of its own"), "{error}");
         drop(first);
         assert!(LogFile::open(&path).is_ok());
+    }
+
+    #[test]
+    fn reader_cannot_lock_out_writer() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let reader = File::open(&log).unwrap();
+        reader.lock().unwrap();
+        fcntl(&reader, FcntlArg::F_OFD_SETLK(&whole_file_lock(libc::F_RDLCK).unwrap())).unwrap();
+
+        assert_eq!(append_and_read(log.path(), b"{1}\n"), b"{1}\n");
+    }
+
+    #[test]
+    fn shares_log_only_in_setgid_dir() {
+        for (dir_mode, expected) in [(0o750, 0o600), (0o2750, 0o640)] {
+            let dir = tempfile::tempdir().unwrap();
+            fs::set_permissions(&dir, fs::Permissions::from_mode(dir_mode)).unwrap();
+            let path = dir.path().join("audit.jsonl");
+            LogFile::open(&path).unwrap().rotate(SystemTime::now()).unwrap();
+
+            for file in [&path, &rotation::rotations(&path)[0]] {
+                assert_eq!(file.metadata().unwrap().mode() & 0o7777, expected);
+            }
+        }
     }
 
     #[test]

@@ -110,7 +110,7 @@ pub(super) fn first_record_time(path: &Path) -> Option<SystemTime> {
 }
 
 /// Follows one symlink, even a dangling one, because a log is rotated beside its target.
-fn resolve(path: &Path) -> PathBuf {
+pub(super) fn resolve(path: &Path) -> PathBuf {
     fs::read_link(path).map_or_else(|_| path.to_owned(), |target| files::parent_dir(path).join(target))
 }
 

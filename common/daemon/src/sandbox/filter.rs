@@ -59,8 +59,8 @@ pub(super) fn install() -> Result<(), seccompiler::Error> {
 /// Returns the syscalls that are allowed if one of their rules matches.
 fn conditional() -> Result<[(Sysno, Vec<SeccompRule>); 7], BackendError> {
     use libc::{
-        F_ADD_SEALS, F_DUPFD, F_DUPFD_CLOEXEC, F_GETFD, F_GETFL, F_SETFD, F_SETFL, F_SETPIPE_SZ, FIOCLEX, FIONBIO,
-        FIONREAD, TCGETS, TIOCGWINSZ, TIOCOUTQ,
+        F_ADD_SEALS, F_DUPFD, F_DUPFD_CLOEXEC, F_GETFD, F_GETFL, F_OFD_GETLK, F_OFD_SETLK, F_SETFD, F_SETFL,
+        F_SETPIPE_SZ, FIOCLEX, FIONBIO, FIONREAD, TCGETS, TIOCGWINSZ, TIOCOUTQ,
     };
 
     let one_of = |index, values: &[i32]| -> Result<Vec<_>, _> { values.iter().map(|v| rule(&[(index, *v)])).collect() };
@@ -68,6 +68,10 @@ fn conditional() -> Result<[(Sysno, Vec<SeccompRule>); 7], BackendError> {
     let is_thread = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::MaskedEq(thread), thread)?;
     let mut families = one_of(0, &[libc::AF_UNIX, libc::AF_INET, libc::AF_INET6, libc::AF_VSOCK])?;
     families.push(rule(&[(0, libc::AF_NETLINK), (2, libc::NETLINK_ROUTE)])?);
+
+    let mut commands = one_of(1, &[F_GETFD, F_SETFD, F_GETFL, F_SETFL, F_DUPFD, F_DUPFD_CLOEXEC, F_ADD_SEALS])?;
+    // These size the pipes for `splice`, and lock the audit log.
+    commands.extend(one_of(1, &[F_SETPIPE_SZ, F_OFD_SETLK, F_OFD_GETLK])?);
 
     // The type of these constants differs between glibc and musl.
     let requests = [FIONBIO, FIONREAD, TIOCOUTQ, FIOCLEX, TCGETS, TIOCGWINSZ, libc::SIOCGIFINDEX as _];
@@ -78,11 +82,8 @@ fn conditional() -> Result<[(Sysno, Vec<SeccompRule>); 7], BackendError> {
         (Sysno::socket, families),
         // abort(3) signals this process. Other processes of the same user cannot be signalled.
         (Sysno::tgkill, one_of(0, &[nix::unistd::getpid().as_raw()])?),
-        // F_SETPIPE_SZ sizes the pipes for `splice`. Not F_SETOWN, which is another way to send signals.
-        (
-            Sysno::fcntl,
-            one_of(1, &[F_GETFD, F_SETFD, F_GETFL, F_SETFL, F_DUPFD, F_DUPFD_CLOEXEC, F_ADD_SEALS, F_SETPIPE_SZ])?,
-        ),
+        // Not F_SETOWN, which is another way to send signals.
+        (Sysno::fcntl, commands),
         // Socket queues, isatty(3), and if_nametoindex(3) for link-local name servers.
         (Sysno::ioctl, one_of(1, &requests.map(|request| request as _))?),
         // Thread names, and the address of the vDSO for rustix.

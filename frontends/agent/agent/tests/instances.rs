@@ -63,6 +63,40 @@ fn runs_separate_supervisor_for_dedicated_pod() {
 
 #[test]
 #[ignore = "needs root"]
+fn audit_group_reads_only_logs() {
+    let uid = nova_testkit::free_uids();
+    let reader = uid + 1;
+    let args = ["--dedicated-users", &format!("{uid}-{uid}"), "--dedicated-audit-group", &reader.to_string()];
+    let mut node = TestNode::start(&[DEDICATED], &[&DEDICATED_ARGS[..], &args].concat());
+    node.wait_until_running();
+
+    let dir = node.agent.path("instances/own.t/own");
+    assert!(dir.join("admin.sock").exists() && dir.join("store").exists());
+    assert_eq!(accessible_files(&dir, reader), "r .\nr ./audit.jsonl\n");
+
+    // The log stays readable when another workload gets the UID, but not to that workload.
+    node.agent.kill();
+    wait_until("supervisor has exited", || leftover_pids(node.agent.dir.path()).is_empty());
+    node.set_pods(&[NEXT]);
+    node.restart_agent();
+    node.agent.until("next supervisor has started", |status| {
+        status.supervisors.iter().any(|supervisor| supervisor.name == "next.t")
+    });
+
+    assert_eq!(accessible_files(&dir, reader), "r .\nr ./audit.jsonl\n");
+    assert_eq!(accessible_files(&dir, uid), "");
+    node.stop();
+}
+
+/// Lists the files in `dir` that a process with this UID and GID can read or write.
+fn accessible_files(dir: &std::path::Path, id: u32) -> String {
+    let script = r#"cd "$0" && find . -readable -printf 'r %p\n' , -writable -printf 'w %p\n'"#;
+    let output = Command::new("sh").args(["-c", script]).arg(dir).uid(id).gid(id).output().unwrap();
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+#[ignore = "needs root"]
 fn kills_leftover_processes_before_uid_reuse() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root");
     let uid = nova_testkit::free_uids();

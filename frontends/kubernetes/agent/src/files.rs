@@ -6,7 +6,10 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::Path;
 
 use anyhow::Context;
+use nova_agent::host::audit_access;
 use nova_daemon::files::{self, FileMode, ReplaceOptions, parent_dir};
+
+use crate::paths::AUDIT_READER_ID;
 
 /// Replaces a file atomically, creating its directory if needed. Returns `false` if it already has this content.
 pub(crate) fn write(path: &Path, bytes: &[u8], mode: u32, owner: Option<u32>) -> anyhow::Result<bool> {
@@ -27,6 +30,13 @@ pub(crate) fn create_dir(path: &Path, mode: u32, owner: Option<u32>) -> anyhow::
     create_missing(path).with_context(context)?;
     chown(path, owner, owner).with_context(context)?;
     fs::set_permissions(path, Permissions::from_mode(mode)).with_context(context)
+}
+
+/// Creates a daemon's private directory, in which [`AUDIT_READER_ID`] can read only the audit log.
+pub(crate) fn create_state_dir(path: &Path, owner: u32) -> anyhow::Result<()> {
+    create_dir(path, 0o700, Some(owner))?;
+    audit_access::grant(path, AUDIT_READER_ID)
+        .with_context(|| format!("failed to share the audit log in {}", path.display()))
 }
 
 /// Creates missing directories with mode 0755, since supervisors must traverse them.

@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 /// UID and GID of the shared supervisors. The IDs are far above those of users and of pods' user namespaces, but below
 /// 2^31, the limit of `net.ipv4.ping_group_range`.
 pub(crate) const SUPERVISOR_UID: u32 = 2_100_000_000;
+/// GID that may read the audit logs, and the UID of the chart's Collector.
+pub(crate) const AUDIT_READER_ID: u32 = SUPERVISOR_UID + 2;
 /// First and last UID of dedicated supervisors.
 pub(crate) const DEDICATED_UIDS: (u32, u32) = (SUPERVISOR_UID + 1000, SUPERVISOR_UID + 1999);
 
@@ -32,6 +34,8 @@ pub(crate) const STATE: &str = "/var/lib/nova";
 pub(crate) const CURRENT_RELEASE: &str = "/var/lib/nova/current";
 /// Copies of API objects, for starting while the API server is down. Only root can read them.
 pub(crate) const CACHE: &str = "/var/lib/nova/cache";
+/// The file offsets of the chart's Collector.
+pub(crate) const AUDIT_EXPORT_STATE: &str = "/var/lib/nova/audit-export";
 /// State of dedicated supervisors, in `<workload>.<tenant>/`.
 pub(crate) const DEDICATED_STATE: &str = "/var/lib/nova/dedicated";
 

@@ -42,6 +42,7 @@ pub(crate) async fn run(mut options: Options) -> anyhow::Result<()> {
     files::create_dir(Path::new(paths::RUN), 0o755, None)?;
     files::create_dir(Path::new(paths::STATE), 0o755, None)?;
     files::create_dir(Path::new(paths::CACHE), 0o700, None)?;
+    files::create_dir(Path::new(paths::AUDIT_EXPORT_STATE), 0o700, Some(paths::AUDIT_READER_ID))?;
 
     let (config_tx, config) = watch::channel(Arc::new(node_config::cached()));
     let context = Context { options, dns, client, config, status, health: Health::default() };
@@ -98,6 +99,7 @@ fn agent_options(options: &Options) -> RunOptions {
         dedicated_dir: Some(paths::DEDICATED_STATE.into()),
         dedicated_secrets: Some(Path::new(paths::SECRETS).join("dedicated")),
         dedicated_users: Some(IdRange { first, last }),
+        dedicated_audit_group: Some(paths::AUDIT_READER_ID),
         trust_domain: Some(options.trust_domain.clone()),
         drain_timeout: Duration::from_secs(options.drain_seconds),
         ..SupervisorOptions::default()

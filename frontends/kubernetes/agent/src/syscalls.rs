@@ -29,7 +29,7 @@ pub(crate) fn prepare(options: &Options, agent: &mut RunOptions) -> anyhow::Resu
     let run = Path::new(paths::RUN).join(paths::SYSCALLS);
     let state = paths::instance_state(paths::SYSCALLS);
     files::create_dir(&run, 0o700, Some(UID))?;
-    files::create_dir(&state, 0o700, Some(UID))?;
+    files::create_state_dir(&state, UID)?;
     files::create_dir(&Path::new(INPUTS).join("profiles"), 0o755, None)?;
 
     let config = toml::to_string(&config_file(options, &run, &state))?;

@@ -101,7 +101,8 @@ impl SerialStore {
 fn write_atomically(file: &Path, entries: &BTreeMap<String, SerialEntry>) -> io::Result<()> {
     let temp_path = file.with_added_extension("new");
     let options = ReplaceOptions {
-        mode: FileMode::Masked(0o666),
+        // The readers of the audit log may have access to the directory.
+        mode: FileMode::Masked(0o600),
         // Losing a serial in a power failure would allow a rollback.
         durability: Durability::Durable,
         temp_path: Some(&temp_path),
@@ -113,8 +114,17 @@ fn write_atomically(file: &Path, entries: &BTreeMap<String, SerialEntry>) -> io:
 #[cfg(test)]
 mod tests {
     use std::fs;
+    use std::os::unix::fs::MetadataExt;
 
     use super::*;
+
+    #[test]
+    fn serials_are_private() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("serials.json");
+        write_atomically(&file, &BTreeMap::new()).unwrap();
+        assert_eq!(file.metadata().unwrap().mode() & 0o777, 0o600);
+    }
 
     #[test]
     fn starts_empty_only_if_file_is_missing() {

@@ -13,7 +13,7 @@ use nova_testkit::{
 };
 use serde_json::{Value, json};
 
-fn start_node(audit: &'static str) -> Node {
+pub(super) fn start_node(audit: &'static str) -> Node {
     Node::start_with(NodeOptions { audit, log: "warn", ..NodeOptions::default() })
 }
 
@@ -23,7 +23,7 @@ fn log_files(node: &Node) -> Vec<PathBuf> {
     rotations(&log).into_iter().rev().chain([log]).collect()
 }
 
-fn read_log(node: &Node) -> String {
+pub(super) fn read_log(node: &Node) -> String {
     log_files(node).iter().map(|file| fs::read_to_string(file).unwrap_or_default()).collect()
 }
 
@@ -41,7 +41,7 @@ pub(super) fn audit(node: &Node, arguments: &str) -> (bool, Value) {
 }
 
 /// Sends allowed requests with long paths until the log has been rotated once more.
-fn fill_file(node: &Node) {
+pub(super) fn fill_file(node: &Node) {
     let newest = || log_files(node).into_iter().nth_back(1);
     let before = newest();
     let mut client = node.connect_https();
@@ -54,7 +54,7 @@ fn fill_file(node: &Node) {
     });
 }
 
-fn tcp_upstream(node: &Node) -> Upstream {
+pub(super) fn tcp_upstream(node: &Node) -> Upstream {
     Upstream::start(&node.addr(80, 5432), |mut stream| drop(stream.read(&mut [0; 16])))
 }
 
@@ -149,7 +149,7 @@ fn records_match_schema() {
 }
 
 /// Sends `count` requests in each direction, with all combinations of methods and paths.
-fn send_requests(node: &Node, count: usize) {
+pub(super) fn send_requests(node: &Node, count: usize) {
     let methods = ["GET", "POST", "PUT", "DELETE", "PATCH"];
     let plain = ["/v1/orders/", "/v1/orders/a/", "/admin/", "/v2/caf%C3%A9"];
 

@@ -1,6 +1,8 @@
 //! Every connection and request produces exactly one audit record, however it ends.
 
 mod close_reasons;
+mod collector;
+mod decision_log;
 mod export;
 mod file;
 mod repeats;

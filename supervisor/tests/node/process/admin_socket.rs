@@ -207,11 +207,11 @@ fn reports_busy_over_client_limit() {
 }
 
 #[test]
-fn restricts_socket_to_owner_and_group() {
+fn restricts_socket_to_owner() {
     let fixture = AdminFixture::start();
     let meta = fs::symlink_metadata(&fixture.socket).unwrap();
     assert!(meta.file_type().is_socket());
-    assert_eq!(meta.mode() & 0o7777, 0o660);
+    assert_eq!(meta.mode() & 0o7777, 0o600);
 }
 
 #[test]

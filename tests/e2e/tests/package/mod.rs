@@ -6,7 +6,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use nova_testkit::programs::try_run;
+use nova_testkit::audit_export::{CREATE_TLS_FILES, example};
+use nova_testkit::programs::{copy_program, installed, try_run};
 use nova_testkit::{oci, workspace_root};
 use serde_json::Value;
 
@@ -120,6 +121,8 @@ fn package_lifecycle() {
 
     machine.reboot();
     machine.run(&format!("{WAIT_UNTIL_SERVING} for unit in {UNITS}; do systemctl is-active $unit; done"));
+    share_audit_logs(&machine);
+    export_audit_logs(&machine);
     remove(&machine);
 }
 
@@ -251,10 +254,46 @@ fn upgrade(machine: &Machine) {
     ));
 }
 
+/// Checks that joining `nova-audit` adds read access to the logs, and nothing else.
+fn share_audit_logs(machine: &Machine) {
+    let gained = machine.run(&format!(
+        r#"useradd alice
+        find /etc/nova /run/nova* /var/lib/nova /var/log/nova > /tmp/paths
+        list='while read -r path; do for test in -r -w; do [ ! $test "$path" ] || echo $test "$path"; done; done'
+        runuser -u alice -- sh -c "$list" < /tmp/paths | sort > /tmp/before
+        {}
+        runuser -u alice -- sh -c "$list" < /tmp/paths | sort | comm -13 /tmp/before -"#,
+        example("Let others read the logs")
+    ));
+
+    let logs =
+        ["a", "b", "syscalls"].map(|dir| format!("-r /var/log/nova/{dir}\n-r /var/log/nova/{dir}/audit.jsonl\n"));
+    assert_eq!(gained, logs.concat());
+}
+
+fn export_audit_logs(machine: &Machine) {
+    copy_program(installed("otelcol"), machine.share().join("otelcol-contrib"));
+    fs::write(machine.share().join("receiver.yaml"), example("Start a receiver")).unwrap();
+
+    machine.run(&format!(
+        r#"install /mnt/otelcol-contrib /usr/local/bin
+        cd /root
+        {CREATE_TLS_FILES}
+        systemd-run --unit nova-test-receiver --same-dir otelcol-contrib --config /mnt/receiver.yaml
+        {}
+        for log in $(find /var/log/nova -name audit.jsonl -size +0); do
+            eventually "grep -q $log received.jsonl"
+        done
+        grep -q /var/log/nova/syscalls received.jsonl
+        systemctl stop nova-test-receiver"#,
+        example("Send from the package")
+    ));
+}
+
 fn remove(machine: &Machine) {
     machine.run(&format!(
         "apt-get remove --yes nova-runtime
-        fails systemctl is-active {UNITS} nova-network
+        fails systemctl is-active {UNITS} nova-network nova-audit-export
         eventually \"! pgrep 'nova|qemu|vhost'\"
         fails ls /etc/systemd/system/*/nova*
         grep edited /etc/nova/supervisor-a.toml

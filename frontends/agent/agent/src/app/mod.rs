@@ -343,6 +343,7 @@ fn build_supervisors(
             template: template.clone(),
             dir: dir.clone(),
             users: config.dedicated_users,
+            audit_gid: config.dedicated_audit_group,
             first_port: config.dedicated_port,
             switch: flows.cloned().zip(options.switch.dedicated_ip),
             guest_root: options.guest_root.clone(),

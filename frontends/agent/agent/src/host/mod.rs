@@ -1,5 +1,6 @@
 //! The programs, processes, files and sockets of this host, shared with the `nova` command.
 
+pub mod audit_access;
 pub(crate) mod dirs;
 pub mod path_watch;
 pub mod sockets;

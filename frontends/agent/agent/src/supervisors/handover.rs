@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::path::Path;
 
-use crate::host::dirs;
+use crate::host::{audit_access, dirs};
 
 /// Name of a supervisor's private directory within its workload's directory.
 pub(super) const PRIVATE_DIR: &str = "own";
@@ -19,14 +19,18 @@ pub(super) fn owner(path: &Path) -> Option<u32> {
 }
 
 /// Reclaims the private directories under `dir` that `user` owns, so that the UID's next holder cannot access them. The
-/// user must have no running processes.
-pub(super) fn reclaim(dir: &Path, user: u32) -> io::Result<()> {
+/// user must have no running processes. `audit_gid` can still read the logs, which it may not have exported yet.
+pub(super) fn reclaim(dir: &Path, user: u32, audit_gid: Option<u32>) -> io::Result<()> {
     let Ok(entries) = fs::read_dir(dir) else { return Ok(()) };
     for entry in entries.flatten() {
         let private_dir = entry.path().join(PRIVATE_DIR);
         if owner(&private_dir) == Some(user) {
             tracing::debug!(dir = %private_dir.display(), user, "reclaiming a previous supervisor's state");
             lock_down(&private_dir)?;
+
+            if let Some(gid) = audit_gid {
+                audit_access::grant_dir(&private_dir, gid)?;
+            }
         }
     }
     Ok(())
@@ -106,7 +110,7 @@ mod tests {
             fs::set_permissions(path, Permissions::from_mode(0o777)).unwrap();
         }
 
-        reclaim(dir.path(), USERS[0]).unwrap();
+        reclaim(dir.path(), USERS[0], None).unwrap();
         let meta = fs::metadata(&private_dir).unwrap();
         assert_eq!((meta.uid(), meta.mode() & 0o777), (0, 0o700));
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use clap::Args;
+use nix::unistd::Group;
 use nova_model::parse_trust_domain;
 use nova_proto::link::MIN_GUEST_PORT;
 use nova_supervisor_config::PartialConfig;
@@ -61,6 +62,9 @@ pub struct SupervisorOptions {
     /// suitable only for labs.
     #[arg(long, value_name = "FIRST-LAST", requires = "dedicated_config")]
     pub dedicated_users: Option<IdRange>,
+    /// Group that may read the audit logs of dedicated supervisors, by name or ID
+    #[arg(long, value_name = "GROUP", requires = "dedicated_config", value_parser = parse_group)]
+    pub dedicated_audit_group: Option<u32>,
     /// First guest link port for dedicated supervisors (two each)
     #[arg(long, default_value_t = DEFAULT_DEDICATED_PORT, value_parser = clap::value_parser!(u32).range(i64::from(MIN_GUEST_PORT)..))]
     pub dedicated_port: u32,
@@ -125,9 +129,22 @@ impl Default for SupervisorOptions {
             dedicated_dir: None,
             dedicated_secrets: None,
             dedicated_users: None,
+            dedicated_audit_group: None,
             dedicated_port: DEFAULT_DEDICATED_PORT,
             trust_domain: None,
         }
+    }
+}
+
+fn parse_group(text: &str) -> Result<u32, String> {
+    if let Ok(gid) = text.parse() {
+        return Ok(gid);
+    }
+
+    match Group::from_name(text) {
+        Ok(Some(group)) => Ok(group.gid.as_raw()),
+        Ok(None) => Err("no such group; create it, or pass a numeric ID".to_owned()),
+        Err(error) => Err(format!("failed to look up the group: {error}; pass a numeric ID")),
     }
 }
 
@@ -141,6 +158,13 @@ mod tests {
     struct TestCli {
         #[command(flatten)]
         options: SupervisorOptions,
+    }
+
+    #[test]
+    fn parses_audit_group() {
+        assert_eq!(parse_group("root"), Ok(0));
+        assert_eq!(parse_group("71100"), Ok(71_100));
+        assert!(parse_group("no-such-group").is_err());
     }
 
     #[test]

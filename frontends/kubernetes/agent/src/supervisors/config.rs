@@ -25,7 +25,7 @@ pub(crate) fn path(instance: Option<&str>) -> PathBuf {
 pub(crate) fn write_all(options: &Options, dns: &ClusterDns) -> anyhow::Result<()> {
     for (slot, instance) in (0..).zip(INSTANCES) {
         files::create_dir(&Path::new(paths::RUN).join(instance), 0o700, Some(SUPERVISOR_UID))?;
-        files::create_dir(&paths::instance_state(instance), 0o700, Some(SUPERVISOR_UID))?;
+        files::create_state_dir(&paths::instance_state(instance), SUPERVISOR_UID)?;
         write(Some(instance), &shared(options, dns, slot, instance)?)?;
     }
 

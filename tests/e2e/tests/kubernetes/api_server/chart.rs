@@ -4,6 +4,7 @@ use anyhow::{Context, bail, ensure};
 use nova_e2e::kubernetes::{CHART, Cluster, NAMESPACE, wait_until};
 use nova_e2e::lab::artifacts::Artifacts;
 use nova_proto::uds::ROOT;
+use nova_testkit::audit_export::{CREATE_TLS_FILES, example};
 use serde_json::{Value, json};
 
 const VALUES: &str = "--set runc.enabled=true,metrics.enabled=true";
@@ -30,7 +31,8 @@ fn chart_fails_closed() -> anyhow::Result<()> {
     confines_agents(&cluster)?;
     grants_least_privilege(&cluster)?;
     components_have_expected_privileges(&cluster)?;
-    upgrade_keeps_certificate_and_applies_values(&cluster)
+    upgrade_keeps_certificate_and_applies_values(&cluster)?;
+    adds_audit_collector(&cluster)
 }
 
 /// Then removes the webhook, so that the other cases reach the admission policies unchanged.
@@ -254,6 +256,43 @@ fn upgrade_keeps_certificate_and_applies_values(cluster: &Cluster) -> anyhow::Re
     cluster.kubectl("delete mutatingwebhookconfiguration nova")?;
     let with_host_path = pod(json!({"spec": {"volumes": [{"name": "v", "hostPath": {"path": "/run"}}]}}));
     wait_until("hostPath is allowed", || try_pod(cluster, &with_host_path))
+}
+
+fn adds_audit_collector(cluster: &Cluster) -> anyhow::Result<()> {
+    let get = |kind: &str| cluster.get(&format!("{kind} nova-audit-export -n {NAMESPACE}"));
+    refused(get("daemonset"), "not found")?;
+    refused(cluster.install_chart("--set auditExport.enabled=true"), "set auditExport.exporter.endpoint")?;
+
+    let commands = example("Send from the chart").replace("deploy/helm/nova", CHART);
+    cluster.on("control", &format!("mkdir /run/audit; cd /run/audit\n{CREATE_TLS_FILES}{commands}"))?;
+
+    let files = get("configmap")?["data"].take();
+    let config = std::fs::read_to_string(format!("{CHART}/files/audit-export.yaml"))?;
+    ensure!(files["audit-export.yaml"] == config, "{files}");
+    let exporter = files["exporter.yaml"].as_str().context("no exporter.yaml")?;
+    ensure!(example("Send from the package").contains(&format!("EOF\n{exporter}\nEOF")), "{exporter}");
+
+    let spec = get("daemonset")?["spec"]["template"]["spec"].take();
+    for (pointer, expected) in [
+        ("/automountServiceAccountToken", json!(false)),
+        ("/containers/0/args/0", json!("--feature-gates=stanza.synchronousLogEmitter")),
+        ("/containers/0/securityContext/runAsGroup", json!(2_100_000_002)),
+        ("/containers/0/securityContext/capabilities", json!({"drop": ["ALL"]})),
+        ("/containers/0/volumeMounts/0", json!({"name": "logs", "mountPath": "/var/lib/nova", "readOnly": true})),
+        ("/containers/0/volumeMounts/3/mountPath", json!("/etc/nova/audit-export")),
+        ("/volumes/3/secret/secretName", json!("audit-tls")),
+    ] {
+        ensure!(spec.pointer(pointer) == Some(&expected), "{pointer} in {spec}");
+    }
+
+    // The defaults of the variables are the package's paths.
+    let env = spec["containers"][0]["env"].as_array().context("no env")?;
+    for reference in config.split("${env:").skip(1) {
+        let name = reference.split([':', '}']).next();
+        ensure!(env.iter().any(|variable| variable["name"].as_str() == name), "{name:?} is not set");
+    }
+
+    Ok(())
 }
 
 /// Returns a valid nova pod with `change` merged into it.

@@ -67,13 +67,28 @@ pub(super) fn isolate_dedicated_pods(cluster: &Cluster) -> anyhow::Result<()> {
 
         let masks = cluster.on(NODES[0], SUPERVISOR_CAPABILITIES)?;
         ensure!(masks.trim() == NET_BIND_SERVICE, "the supervisors have the capabilities {masks}");
-        Ok(())
+        collector_reads_only_logs(cluster)
     })?;
 
     wait_until("the dedicated supervisors have stopped", || {
         ensure!(users(NODES[0])?.trim().is_empty(), "they still run");
         Ok(())
     })
+}
+
+/// Checks the access of the user that the chart's Collector runs as.
+fn collector_reads_only_logs(cluster: &Cluster) -> anyhow::Result<()> {
+    let run = |command: &str| cluster.on(NODES[0], &format!("cd /var/lib/nova; {command}"));
+    let as_collector = "setpriv --reuid 2100000002 --regid 2100000002 --clear-groups";
+    let find = "find a b syscalls dedicated/*/own -mindepth 1 -maxdepth 1";
+
+    let logs = run(&format!("{find} -name 'audit.jsonl*'"))?;
+    let readable = run(&format!("{as_collector} {find} -readable"))?;
+    ensure!(readable == logs && logs.contains("/own/"), "the Collector can read {readable}");
+
+    let writable = run(&format!("{as_collector} {find} -writable"))?;
+    ensure!(writable.is_empty(), "the Collector can write {writable}");
+    run(&format!("{as_collector} test -w audit-export")).map(drop)
 }
 
 /// Lets `nova-conform` take the place of the second node's supervisors.

@@ -21,7 +21,7 @@ use super::{SupervisorPorts, SupervisorRecord, SupervisorStatus, jail, managed};
 use crate::children::IdRange;
 use crate::control::dedicated::{self, DedicatedInstance};
 use crate::control::table::EndpointTable;
-use crate::host::{dirs, sockets};
+use crate::host::{audit_access, dirs, sockets};
 use crate::lock;
 use crate::net::flows::{DedicatedNetwork, FlowError, FlowManager};
 
@@ -66,6 +66,8 @@ pub struct DedicatedSupervisors {
     pub dir: PathBuf,
     /// UID and GID range, or `None` to run as the agent's user.
     pub users: Option<IdRange>,
+    /// The group that may read the audit logs.
+    pub audit_gid: Option<u32>,
     /// Start of the link port range.
     pub first_port: u32,
     /// The switch that provides per-instance networks, and the first management address. If `None`, instances use the
@@ -223,7 +225,7 @@ impl DedicatedSupervisors {
         let free_owner = previous_owner.filter(|user| self.is_free(*user));
         for user in allocation.user.into_iter().chain(free_owner) {
             vacate_uid(&launcher.self_exe, user).await?;
-            handover::reclaim(&self.dir, user).map_err(reclaim_error)?;
+            handover::reclaim(&self.dir, user, self.audit_gid).map_err(reclaim_error)?;
             if let Some(parent) = &self.secrets {
                 secrets::revoke(parent, user).map_err(|error| StartError::Reclaim(parent.clone(), error))?;
             }
@@ -407,7 +409,12 @@ impl DedicatedSupervisors {
             dirs::create(&self.dir, 0o755, None, None)?;
         }
         dirs::create(dir, 0o755, None, None)?;
-        handover::hand_over(&dir.join(PRIVATE_DIR), instance.uid, instance.gid)?;
+
+        let private_dir = dir.join(PRIVATE_DIR);
+        handover::hand_over(&private_dir, instance.uid, instance.gid)?;
+        if let Some(gid) = self.audit_gid {
+            audit_access::grant(&private_dir, gid)?;
+        }
 
         let config = dir.join("supervisor.toml");
         fs::write(&config, text)?;

@@ -10,6 +10,7 @@ fn fixture(dir: &Path, first: u32) -> (DedicatedSupervisors, Arc<SupervisorLaunc
         template: dir.join("missing"),
         dir: dir.to_owned(),
         users: Some(IdRange { first, last: first + 9 }),
+        audit_gid: None,
         first_port: 15_100,
         switch: None,
         guest_root: dir.to_owned(),
