@@ -554,7 +554,7 @@ supported(rule) if {
 
 usable := {rule.rank: rule | some rule in candidates; supported(rule)}
 
-opaque := {rule.rank: rule | some rule in candidates; rule.l4 == true; supported(rule)}
+opaque := {rule.rank: rule | some rule in candidates; rule.l4 == true; supported(rule); filters_ok(rule)}
 
 # Not used by `decision`. Query it with OPA to list every rule that matches a request's head.
 matched := {rule.rank: rule | some rule in usable; l7_ok(rule)}

@@ -148,6 +148,7 @@ auditExport:
   secret: ""
   resources:
     requests: {cpu: 20m, memory: 64Mi}
+    limits: {memory: 512Mi}
 
 # The pods of `helm test`.
 test:

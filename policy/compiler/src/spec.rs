@@ -78,7 +78,7 @@ pub struct RuleSpec {
     /// Name of the credential to inject.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub credential: Option<String>,
-    /// Further placeholder credentials that requests may use.
+    /// Further credentials that requests may use.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub additional_credentials: Option<Vec<String>>,
     /// Treatment of the credentials that the app itself sends.
@@ -144,6 +144,8 @@ optional_fields! {
         aliases: Vec<String>,
         /// Name of the CA that issues the host's certificate.
         ca: String,
+        /// The SPIFFE ID that the host must present instead of its DNS name.
+        spiffe_id: String,
         /// Private ranges that the host may resolve to.
         addresses: Vec<String>,
         /// Name of a parent proxy.
@@ -232,6 +234,8 @@ optional_fields! {
         region: String,
         /// AWS service of the `sigv4` form.
         service: String,
+        /// The source of a short-lived token. Kept as written, so that the validator sees any unknown key.
+        token: Value,
     }
 
     /// The declaration of an external CA.

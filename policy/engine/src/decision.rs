@@ -60,6 +60,7 @@ impl From<FilteredContent> for DecisionReason {
         match content {
             FilteredContent::AppCredential => Self::AppCredential,
             FilteredContent::GetBody => Self::GetBody,
+            FilteredContent::AppTls => Self::NeedsOpaqueGrant,
         }
     }
 }
@@ -88,7 +89,7 @@ pub enum DecisionReason {
     EmptySegment,
     /// The path is valid only as a literal key, and no rule of the pair has `literal_paths`.
     BadPath,
-    /// All rules of the pair have an `http` block, but an opaque stream needs one without.
+    /// No rule of the pair allows this opaque stream: each has an `http` block, or refuses the app's own TLS.
     NeedsOpaqueGrant,
     /// A tool rule matches the request's head. The supervisor reads the body, and asks again with its message.
     NeedsMcpMessage,

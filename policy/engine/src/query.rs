@@ -16,7 +16,7 @@ use crate::explain::hints;
 use crate::input::{Input, McpMessage, Peer};
 use crate::method_guard::MethodError;
 use crate::path::{CanonicalPath, PathError};
-use crate::transport::PortClaim;
+use crate::transport::{PortClaim, app_tls_input};
 use crate::{method_guard, reference, suggest};
 
 /// Default port for external destinations.
@@ -269,7 +269,7 @@ impl Query {
         if hints::is_http_port(policy, &connect) {
             return Err(QueryError::TlsToWorkload(self.to.clone()));
         }
-        Ok(connect.opaque())
+        Ok(app_tls_input(policy.data(), &connect))
     }
 
     /// Returns the inputs that this policy's node would evaluate, egress first.

@@ -105,7 +105,7 @@ fn decide_by_rules(candidates: &[&RuleEntry], input: &Input) -> Decision {
         }
         Phase::Connect => Decision::deny(DecisionReason::NoGrant),
         _ if candidates.is_empty() => Decision::deny(DecisionReason::NoGrant),
-        Phase::Opaque => match usable.find(|rule| rule.l4) {
+        Phase::Opaque => match usable.find(|rule| rule.l4 && rule.filters_accept(input)) {
             Some(rule) => allow_by(rule),
             None => Decision::deny(DecisionReason::NeedsOpaqueGrant),
         },

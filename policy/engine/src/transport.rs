@@ -8,7 +8,7 @@ use crate::data::{
     ANY_HOST, AUDIT_RULE, AppCredentials, DISABLED, EgressTarget, NodeData, RuleEntry, Specificity, UpstreamTls,
 };
 use crate::decision::{Decision, DecisionReason};
-use crate::input::Input;
+use crate::input::{FilteredContent, Input};
 use crate::reference;
 
 /// The rules that compete for a tunnel, whose handling is chosen before any of its requests is known.
@@ -61,9 +61,11 @@ impl<'d> TunnelRules<'d> {
 
     /// Returns whether the supervisor terminates the app's TLS.
     pub fn intercepts(&self) -> bool {
+        let mut rules = self.0.iter().filter(|rule| !rule.entry.is_tcp_certificate_rule());
+
         // Passthrough must not take a credential from the requests that have one.
-        let has_credential = self.0.iter().any(|rule| !rule.entry.credential.is_empty());
-        let deciding = self.0.iter().find(|rule| rule.target.intercepts() || (rule.passes_tls() && !has_credential));
+        let has_credential = rules.clone().any(|rule| !rule.entry.credential.is_empty());
+        let deciding = rules.find(|rule| rule.target.intercepts() || (rule.passes_tls() && !has_credential));
         deciding.is_some_and(|rule| rule.target.intercepts())
     }
 
@@ -126,6 +128,13 @@ pub fn workload_defaults_to_443(data: &NodeData, source: &str, host: &Host) -> b
     rules_for(80).is_empty() && rules_for(443).0.iter().any(|rule| is_http(rule.target))
 }
 
+/// Returns the opaque input that decides a stream to the destination of `input` in which the app starts TLS.
+pub fn app_tls_input(data: &NodeData, input: &Input) -> Input {
+    let opaque = input.opaque();
+    let is_refused = reference::candidates(data, &opaque).into_iter().any(RuleEntry::is_tcp_certificate_rule);
+    if is_refused { opaque.carrying(FilteredContent::AppTls) } else { opaque }
+}
+
 /// Returns the destination and the settings that `decision` gives the egress call `input`.
 pub fn dial_target(data: &NodeData, input: &Input, decision: &Decision) -> Option<EgressTarget> {
     if &*decision.rule_id == AUDIT_RULE {
@@ -134,14 +143,17 @@ pub fn dial_target(data: &NodeData, input: &Input, decision: &Decision) -> Optio
 
     let mut target = rule_target(data, input, &decision.rule_id)?.clone();
 
-    // A tenant's audit mode borrows a rule's TLS settings and proxy, but not its filters, nor its consent to private
-    // and hidden addresses. Those of a Service are open to audit mode anyway.
+    // A tenant's audit mode borrows a rule's TLS settings and proxy, but not its filters and credentials, nor its
+    // consent to private and hidden addresses. Those of a Service are open to audit mode anyway.
     if decision.would_deny
-        && let EgressTarget::External { host, addresses, app_credentials, deny_get_body, .. } = &mut target
+        && let EgressTarget::External {
+            host, addresses, app_credentials, additional_credentials, deny_get_body, ..
+        } = &mut target
         && !reference::is_allowed_by_rules(data, input)
     {
         *app_credentials = AppCredentials::Allow;
         *deny_get_body = false;
+        additional_credentials.clear();
 
         if !matches!(input.host()?.kind(), HostKind::Service { .. }) {
             ANY_HOST.clone_into(host);

@@ -162,6 +162,19 @@ pub enum DetailCode {
     CredentialPod,
     CredentialMissing,
     CredentialStale,
+    CredentialExpired,
+    /// The credential is a token, and the identity source is not SPIRE.
+    CredentialNeedsSpire,
+    /// SPIRE did not provide the workload's JWT-SVID.
+    CredentialTokenSvid,
+    /// A ceiling of the tenant forbids the token endpoint.
+    CredentialTokenCeiling,
+    /// The token endpoint could not be dialed, or did not respond.
+    CredentialTokenEndpoint,
+    /// The token endpoint responded with an error or a redirect.
+    CredentialTokenRejected,
+    /// The response has no usable token.
+    CredentialTokenInvalid,
     Placeholder,
     CredentialForm,
     CredentialBodySize,

@@ -2,7 +2,7 @@
 //! or objects. The text is not escaped.
 
 use crate::detail::DetailCode;
-use crate::network::{Direction, NetworkRecord, SkipAction, SkippedAddress};
+use crate::network::{Direction, NetworkRecord, SkipAction, SkippedAddress, TOKEN_RULE};
 use crate::reason::Reason;
 use crate::syscall::{SyscallEvent, SyscallReason};
 use crate::verdict::Outcome;
@@ -70,6 +70,17 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
             "Rule {rule} matched. The request's cookies were removed, because the rule does not forward the app's \
              own credentials."
         ),
+        Reason::Rule if rule == TOKEN_RULE => {
+            format!("The supervisor requested a token for the credential {credential}.")
+        }
+        Reason::AddressForbidden if rule == TOKEN_RULE && detail == Some(DetailCode::Private) => format!(
+            "The token endpoint has the private address {dest_addr}. If that is expected, list it in \
+             `token.endpoint.addresses` of the credential {credential}."
+        ),
+        Reason::UpstreamIdentity if rule == TOKEN_RULE => format!(
+            "The certificate of {dest_host} is not trusted, or is for another name. For a private CA, set \
+             `token.endpoint.ca` of the credential {credential}."
+        ),
         Reason::Rule => format!("Rule {rule} matched."),
         Reason::Connect => String::from("The workload has a grant for this host."),
         Reason::WouldDeny => String::from("No rule allowed this call, but audit mode let it pass."),
@@ -96,6 +107,9 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
         Reason::EmptySegment => {
             String::from("The path contains //, which needs a grant with the option empty_segments.")
         }
+        Reason::NeedsOpaqueGrant if !credential.is_empty() => {
+            format!("The app started TLS, but rule {rule} adds TLS with a client certificate. Turn off TLS in the app.")
+        }
         Reason::NeedsOpaqueGrant => {
             String::from("The app started TLS, but its grants for this port cover only plain HTTP.")
         }
@@ -110,6 +124,13 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
         Reason::CredentialUnavailable if detail == Some(DetailCode::CredentialMissing) => {
             String::from("A credential of this rule has no value.")
         }
+        Reason::CredentialUnavailable if detail == Some(DetailCode::CredentialExpired) => {
+            String::from("The client certificate of this rule has expired, or is not valid yet.")
+        }
+        Reason::CredentialUnavailable if detail == Some(DetailCode::CredentialTokenCeiling) => {
+            format!("A ceiling of the tenant {tenant} forbids the token endpoint of this rule's credential.")
+        }
+        Reason::CredentialUnavailable if !fault.is_empty() => format!("Rule {rule} matched, but {fault}."),
         Reason::CredentialUnavailable => format!("The credential {credential} could not be added to the request."),
         Reason::CredentialNotGranted if detail == Some(DetailCode::PlaceholderRule) => String::from(
             "The request had a credential's placeholder, but only a rule without that `credential` allows it.",
@@ -127,6 +148,7 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
              trying to send data to another account. To accept such credentials, set `app_credentials: allow`.",
         ),
         Reason::GetBody => String::from("The GET or HEAD request had a body, and its rule has `get_body: deny`."),
+        Reason::TokenFetchFailed => format!("Rule {rule} matched, but {fault}."),
         Reason::CredentialEchoed => String::from("The response contained the secret, so it was withheld from the app."),
         Reason::PolicyRevoked => String::from("The grant was removed while the connection was open."),
         Reason::NoPolicy => String::from("The supervisor had no active policy, so it denied every call."),
@@ -254,6 +276,13 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
             String::from("The proxy's name does not resolve.")
         }
         Reason::UpstreamProxy => format!("The proxy could not connect to {dest_host}."),
+        Reason::UpstreamIdentity if detail == Some(DetailCode::RefusedByPeer) => {
+            format!("{dest_host} rejected the client certificate, or requires one.")
+        }
+        Reason::UpstreamIdentity if detail == Some(DetailCode::WrongIdentity) && !credential.is_empty() => format!(
+            "The certificate of {dest_host} is for another name or SPIFFE ID. A server with an SVID needs its exact ID \
+             in the rule's `spiffe_id`."
+        ),
         Reason::UpstreamIdentity => format!("The certificate of {dest_host} is not trusted, or is for another name."),
         Reason::UpstreamMalformed => {
             format!("{dest_host} sent an invalid response. Check whether the port serves HTTP or HTTPS.")

@@ -39,6 +39,8 @@ pub enum Reason {
     TlsDowngrade,
     /// The rule's credential is unavailable.
     CredentialUnavailable,
+    /// SPIRE or the token endpoint did not provide the rule's token.
+    TokenFetchFailed,
     /// No rule grants the requested credential, or the pod may not use the rule's credential.
     CredentialNotGranted,
     /// The request has the app's own credential, which a rule for the host denies.
@@ -194,6 +196,7 @@ impl Reason {
             Self::TokenInvalid => PublicReason::InvalidToken,
             Self::NoPolicy
             | Self::TokenKeysUnavailable
+            | Self::TokenFetchFailed
             | Self::EngineError
             | Self::AuditUnavailable
             | Self::EndpointNotReady

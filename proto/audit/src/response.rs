@@ -104,6 +104,8 @@ impl RequestEnd {
         match self.verdict {
             Verdict::Allow | Verdict::WouldDeny | Verdict::Recorded => false,
             Verdict::Error => StatusClass::of(self.reason.public().status()) == StatusClass::ClientError,
+            // A rule allows this request, and its client did nothing wrong.
+            Verdict::Deny if self.reason == Reason::TokenFetchFailed => false,
             Verdict::Deny | Verdict::Unused => true,
         }
     }

@@ -1,12 +1,13 @@
 //! Certificates loaded from files: for ports that clients outside the mesh reach under a name that the SVID lacks, and
-//! for authenticating to a bundle server.
+//! for authenticating to a bundle server or an external host.
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use rustls::pki_types::CertificateDer;
-use rustls::sign::CertifiedKey;
+use rustls::sign::{CertifiedKey, SigningKey};
 
 use crate::disk::{FileAccess, display_path, read};
 use crate::leaf::{parse_certificate, system_time};
@@ -37,6 +38,41 @@ impl ServerCertificate {
     /// Returns whether `now` is within the leaf's validity period.
     pub fn is_valid_at(&self, now: SystemTime) -> bool {
         self.not_before <= now && now < self.not_after
+    }
+}
+
+/// A certificate chain and its private key, for authenticating to a server.
+pub struct ClientCertificate {
+    pub certified_key: Arc<CertifiedKey>,
+    /// The leaf's validity period.
+    pub validity: Range<SystemTime>,
+    /// Whether the key's memory is locked against swapping.
+    pub is_locked: bool,
+}
+
+impl ClientCertificate {
+    /// Parses PEM text with a chain, leaf first, and an unencrypted key anywhere. `origin` names the text in errors.
+    ///
+    /// # Errors
+    /// Fails if the chain or the key is missing or malformed, or the key does not match the leaf.
+    pub fn from_pem(origin: &str, text: &[u8]) -> Result<Self, IdentityError> {
+        let chain = pem::certificates(origin, text)?;
+        let leaf = chain.first().and_then(|leaf| parse_certificate(leaf).ok());
+        let leaf = leaf.ok_or_else(|| pem::pem_error(origin, "certificate", "malformed X.509"))?;
+        let validity = system_time(leaf.validity().not_before)..system_time(leaf.validity().not_after);
+
+        let secret = pem::any_private_key(origin, text)?;
+        let mismatch = |reason: String| IdentityError::KeyMismatch { origin: origin.to_owned(), reason };
+        let key = LockedKey::new(&secret.0).map_err(|error| mismatch(error.to_string()))?;
+
+        // `CertifiedKey::keys_match` rejects X.509 version 1, which `openssl x509 -req` issued by default until 3.2.
+        if key.public_key().is_none_or(|public| *public != *leaf.public_key().raw) {
+            return Err(mismatch("the first certificate has another public key".to_owned()));
+        }
+
+        let is_locked = key.is_locked();
+        let certified_key = Arc::new(CertifiedKey::new(chain, Arc::new(key)));
+        Ok(Self { certified_key, validity, is_locked })
     }
 }
 

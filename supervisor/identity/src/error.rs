@@ -65,7 +65,7 @@ pub enum IdentityError {
     #[error("{origin} is for {found}, not {expected}; replace it with the certificate for {expected}")]
     WrongIdentity { origin: String, found: SpiffeId, expected: SpiffeId },
     /// The key is unusable or does not match the certificate.
-    #[error("{origin}: key and certificate do not match ({reason}); replace both files together")]
+    #[error("{origin}: key and certificate do not match ({reason}); replace both together")]
     KeyMismatch { origin: String, reason: String },
     #[error("{origin} is not a server certificate: {reason}; put the server's own certificate first, then its CAs")]
     NotAServer { origin: String, reason: String },
@@ -92,9 +92,9 @@ pub enum IdentityError {
     Reload(Vec<IdentityError>),
 }
 
-/// A failure to fetch the supervisor's own JWT-SVID.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum OwnTokenError {
+/// A failure to fetch a JWT-SVID.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum JwtSvidError {
     #[error("the identity source has no JWT-SVIDs; set [identity] source to \"spire\", or use a token from a file")]
     Unsupported,
     #[error("the identity source has stopped; restart the supervisor")]
@@ -111,6 +111,8 @@ pub enum OwnTokenError {
          [identity] supervisor_id"
     )]
     WrongIdentity(String),
+    #[error("SPIRE has no JWT-SVID for {0}; check the pod's registration entry")]
+    WorkloadNotRegistered(SpiffeId),
 }
 
 /// Maximum intermediates that a peer may send. Real chains have one to three, but some peers send their whole store.

@@ -31,17 +31,16 @@ mod subscription;
 mod svid;
 mod trust;
 
-pub use self::certificate::ServerCertificate;
-pub use self::certificate::read_client_certificate;
+pub use self::certificate::{ClientCertificate, ServerCertificate, read_client_certificate};
 pub use self::crl::{CrlSet, files as crl_files};
 pub use self::dev_ca::{DevCa, IssuedCertificate};
 pub use self::disk::{read_secret, versions_with_tenants};
-pub use self::error::{IdentifyError, IdentityError, OwnTokenError};
+pub use self::error::{IdentifyError, IdentityError, JwtSvidError};
 pub use self::leaf::{CertificateNames, LeafError, common_name, not_after};
 pub use self::peer::{CertUsage, HostRoots, PeerIdentity, identify, reidentify, verify_host};
 pub use self::pod_ca::{CaExpiry, PodCa, PodCaCell, PodCaIssuer, PodLeaf, TrustSnapshot};
 pub use self::source::{DevSource, FilesSource, SpireSource, SpireTiming, open_source};
-pub use self::subscription::{IdentityRequest, IdentitySource, Subscription, SvidState, TokenKeys};
+pub use self::subscription::{IdentityRequest, IdentitySource, JwtSvid, Subscription, SvidState, TokenKeys};
 pub use self::svid::Svid;
 pub use self::trust::{FederatedBundle, RootSet, TrustBundles, TrustDomain};
 

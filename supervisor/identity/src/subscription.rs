@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
@@ -12,7 +12,7 @@ use nova_proto::ids::{PodUid, SpiffeId, TenantId, WorkloadId};
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
-use crate::{OwnTokenError, Svid, TrustBundles};
+use crate::{JwtSvidError, Svid, TrustBundles};
 
 /// The workload that an SVID is requested for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,9 +71,25 @@ pub trait IdentitySource: Send + Sync + 'static {
     }
 
     /// Fetches the supervisor's own JWT-SVID for `audience`.
-    fn fetch_own_token(&self, _audience: &str) -> BoxFuture<'_, Result<Zeroizing<String>, OwnTokenError>> {
-        ready(Err(OwnTokenError::Unsupported)).boxed()
+    fn fetch_own_token(&self, _audience: &str) -> BoxFuture<'_, Result<Zeroizing<String>, JwtSvidError>> {
+        ready(Err(JwtSvidError::Unsupported)).boxed()
     }
+
+    /// Fetches a workload's JWT-SVID for `audience`.
+    fn fetch_workload_token(
+        &self,
+        _request: IdentityRequest,
+        _audience: &str,
+    ) -> BoxFuture<'_, Result<JwtSvid, JwtSvidError>> {
+        ready(Err(JwtSvidError::Unsupported)).boxed()
+    }
+}
+
+/// A signed token that proves a workload's SPIFFE ID to one audience.
+pub struct JwtSvid {
+    /// The token in JWS compact serialization.
+    pub token: Zeroizing<String>,
+    pub expires_at: SystemTime,
 }
 
 /// The location of JWT-SVID verification keys.

@@ -13,6 +13,7 @@ use serde_json::Value;
 
 use super::{AdminState, dependencies, replay, socket};
 use crate::conn::ConnectionInfo;
+use crate::credentials::is_stored;
 use crate::endpoint::Endpoint;
 use crate::endpoint::rejections::EndpointRejection;
 
@@ -89,7 +90,8 @@ fn endpoint_view(state: &AdminState, endpoint: &Endpoint) -> EndpointView {
 fn missing_resources(state: &AdminState, endpoint: &Endpoint) -> Vec<Prerequisite> {
     let spec = endpoint.spec();
     let guest = (endpoint.serves_guest() && !endpoint.first_contact.has_connected()).then_some(Prerequisite::Guest);
-    let absent = spec.credentials.iter().filter(|name| state.credentials.get(&spec.workload, name).is_err());
+    let stored = spec.credentials.iter().filter(|name| is_stored(&state.policy, name));
+    let absent = stored.filter(|name| state.credentials.get(&spec.workload, name).is_err());
     guest.into_iter().chain(absent.cloned().map(Prerequisite::Credential)).collect()
 }
 

@@ -71,6 +71,7 @@ pub(super) fn repeated(state: &AdminState, policy: &Policy, input: &Input, recor
                 | DetailCode::CredentialMissing
                 | DetailCode::CredentialStale
                 | DetailCode::CredentialHost
+                | DetailCode::CredentialExpired
         )
     );
     let is_denied_by_node = matches!(
@@ -103,6 +104,8 @@ fn remedy(error: CredentialDenialReason) -> &'static str {
             "the store has not responded within [credentials] max_stale; `ready` shows why"
         }
         CredentialDenialReason::Form => "its value is not valid for its form",
+        CredentialDenialReason::Expired => "its certificate has expired or is not valid yet; replace the value",
+        CredentialDenialReason::TokenCeiling => "a ceiling of the tenant forbids its token endpoint",
     }
 }
 

@@ -172,7 +172,7 @@ async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process:
     let shared = SharedState::open(config, inputs, budget, presence_tx)?;
     let credentials = Arc::clone(&shared.inputs.credentials);
     let identity = Arc::clone(&shared.inputs.identity);
-    tokio::spawn(credentials.run_refresh(Arc::clone(&shared.endpoints), identity));
+    tokio::spawn(credentials.run_refresh(Arc::clone(&shared.endpoints), Arc::clone(&shared.policy), identity));
     let feed = open_feed(config, &shared)?;
 
     // Acquire this instance's exclusive resources before opening anything that clients or guests could notice.

@@ -27,7 +27,7 @@ use crate::net::dns::Resolver;
 use crate::net::guest::AppConnector;
 use crate::policy::active::PolicyCell;
 use crate::proxy::accept::{EgressSocket, Service};
-use crate::proxy::egress::{Egress, PresenceSender};
+use crate::proxy::egress::{Egress, PresenceSender, TokenClient};
 use crate::proxy::ingress::{AuthnContext, Ingress};
 use crate::proxy::serve::WorkerContext;
 use crate::tls::{PeerVerifier, TlsVersions};
@@ -102,7 +102,7 @@ impl WorkerService {
 
         // Every record updates the sink's reference count, so give each thread its own `Arc` to avoid contention.
         let audit = Arc::new(AuditSink::clone(&shared.audit));
-        let decider = Decider::new(Arc::clone(&policy), Arc::clone(&audit), inputs.credentials);
+        let decider = Decider::new(Arc::clone(&policy), Arc::clone(&audit), Arc::clone(&inputs.credentials));
         let decider = Rc::new(decider.with_features(inputs.parents.features()));
 
         let egress_config = EgressConfig {
@@ -128,7 +128,14 @@ impl WorkerService {
         let authn =
             AuthnContext { verifier: shared.verifier, certificates: inputs.certificates, tokens: inputs.tokens };
         let ingress = Rc::new(Ingress::new(context.clone(), authn));
-        let egress = Rc::new(Egress::new(context, shared.presence_tx, inputs.pod_cas));
+
+        let tokens = TokenClient {
+            credentials: inputs.credentials,
+            identity: inputs.identity,
+            dialer: Rc::clone(&dialer),
+            audit: Arc::clone(&audit),
+        };
+        let egress = Rc::new(Egress::new(context, shared.presence_tx, inputs.pod_cas, tokens));
         Self { ingress, egress, decider, dialer, audit, endpoints }
     }
 }

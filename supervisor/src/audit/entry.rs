@@ -220,14 +220,13 @@ impl Entry {
         self.event.credential = name.into();
     }
 
-    /// Records that the credential's value is in the request.
-    pub(crate) fn mark_injected(&mut self) {
-        self.event.credential_injected = true;
-    }
-
-    /// Records that the value of one of the rule's additional credentials is in the request.
-    pub(crate) fn add_injected(&mut self, name: &str) {
-        self.event.additional_credentials.push(name.to_owned());
+    /// Records that the call carries the credential `name`, which is the rule's `credential` or an additional one.
+    pub(crate) fn mark_injected(&mut self, name: &str) {
+        if name == self.event.credential {
+            self.event.credential_injected = true;
+        } else if self.event.additional_credentials.iter().all(|known| known != name) {
+            self.event.additional_credentials.push(name.to_owned());
+        }
     }
 
     /// Sets or clears the code that refines the reason.

@@ -9,7 +9,7 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
-use nova_audit::{Direction, Phase, Reason, RecordKind, Verdict};
+use nova_audit::{Direction, Phase, Reason, RecordKind, TOKEN_RULE, Verdict};
 use nova_engine::decision::Decision;
 use nova_engine::engine::Policy;
 use nova_engine::input::Input;
@@ -54,6 +54,13 @@ impl Record {
         (*decision.credential).clone_into(&mut event.credential);
         event.policy_reason = Some(decision.reason);
         event.site_message.clone_from(&decision.site_message);
+    }
+
+    /// Records that this is the supervisor's own request for a token of `credential`. It has no decision to replay.
+    pub(crate) fn set_token_request(&mut self, credential: &str) {
+        self.entry.event.rule = TOKEN_RULE.into();
+        self.set_credential(credential);
+        self.verdict(Verdict::Allow, Reason::Rule);
     }
 
     /// Denies the call without a policy decision, and clears any earlier decision from this record.

@@ -13,15 +13,17 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Instant;
 
-use nova_audit::{DetailCode, Direction, Phase, Reason, Verdict};
-use nova_engine::data::{AppCredentials, EgressTarget, UpstreamTls};
+use nova_audit::{DetailCode, Direction, Phase, Reason, TOKEN_RULE, Verdict};
+use nova_engine::data::{AppCredentials, CredentialForm, EgressTarget, UpstreamTls};
 use nova_engine::decision::{Decision, DecisionReason};
 use nova_engine::engine::{CaCertificates, Evaluator, Policy};
 use nova_engine::input::{Input, McpMessage};
 use nova_engine::transport::PortClaim;
 
 use self::cache::DecisionCache;
+use self::credential::CallCredentials;
 pub use self::credential::CredentialDenialReason;
+pub(crate) use self::credential::{GrantedCertificate, GrantedToken};
 use self::outcome::{Evaluation, Outcome};
 pub(crate) use self::route::Router;
 pub(crate) use self::zone::{Answer, Zone};
@@ -43,7 +45,7 @@ pub struct Permit {
     /// The pod whose rules apply.
     endpoint: Arc<EndpointSpec>,
     /// A thin pointer, since every open connection holds a permit.
-    credentials: Option<Arc<Vec<GrantedCredential>>>,
+    credentials: Option<Arc<CallCredentials>>,
     route: Option<Arc<Route>>,
     /// The request's target can be sent only over HTTP/1.1.
     only_http1: bool,
@@ -52,10 +54,9 @@ pub struct Permit {
 }
 
 impl Permit {
-    fn new(evaluation: Evaluation, endpoint: &Arc<EndpointSpec>, credentials: Vec<GrantedCredential>) -> Self {
+    fn new(evaluation: Evaluation, endpoint: &Arc<EndpointSpec>, credentials: Option<Arc<CallCredentials>>) -> Self {
         let Evaluation { input, outcome } = evaluation;
         let endpoint = Arc::clone(endpoint);
-        let credentials = if credentials.is_empty() { None } else { Some(Arc::new(credentials)) };
         Self { input, outcome, endpoint, credentials, route: None, only_http1: false, is_https: false }
     }
 
@@ -107,9 +108,54 @@ impl Permit {
         self.outcome.decision.would_deny
     }
 
-    /// Returns the credentials to inject. The first is the rule's `credential`.
+    /// Returns whether the rule has a credential of any kind.
+    pub(crate) fn has_credentials(&self) -> bool {
+        self.credentials.is_some()
+    }
+
+    /// Returns the stored values to inject, in the rule's order.
     pub fn credentials(&self) -> &[GrantedCredential] {
-        self.credentials.as_deref().map_or(&[], Vec::as_slice)
+        self.credentials.as_deref().map_or(&[], |credentials| &credentials.stored)
+    }
+
+    /// Returns the token to inject.
+    pub(crate) fn token(&self) -> Option<&GrantedToken> {
+        self.credentials.as_ref()?.token.as_ref()
+    }
+
+    /// Returns the form of the token or of the first stored value.
+    pub(crate) fn injected_form(&self) -> Option<&CredentialForm> {
+        match self.token() {
+            Some(token) => Some(&token.form),
+            None => self.credentials().first().map(|granted| &granted.form),
+        }
+    }
+
+    /// Returns the client certificate to present to an external host.
+    pub(crate) fn certificate(&self) -> Option<&GrantedCertificate> {
+        self.credentials.as_ref()?.certificate.as_ref()
+    }
+
+    /// Returns a permit to dial the endpoint of this permit's token, if it has one.
+    ///
+    /// The signed declaration takes the place of a rule. Its host has passed the ceilings, and `dial` checks the
+    /// addresses as for any other permit.
+    pub(crate) fn for_token_endpoint(&self) -> Option<Self> {
+        let terms = &self.token()?.terms;
+        let endpoint = terms.source.endpoint.as_ref()?;
+
+        let input = credential::token_endpoint_input(&self.input, endpoint);
+        let decision = Decision { rule_id: TOKEN_RULE.into(), credential: "".into(), ..self.outcome.decision.clone() };
+        let outcome = Outcome {
+            decision,
+            policy: self.outcome.policy.clone(),
+            ceilings: terms.ceilings.clone(),
+            target: Some(Box::new(endpoint.target())),
+            external_ca: terms.ca.clone(),
+        };
+
+        let evaluation = Evaluation { input: Arc::new(input), outcome: Arc::new(outcome) };
+        Some(Self::new(evaluation, &self.endpoint, None))
     }
 
     /// Returns the treatment of the app's own credentials.
@@ -289,6 +335,18 @@ impl Decider {
         self.current_policy().is_some_and(|policy| self.evaluate(&policy, pod_uid, &input).decision().allow)
     }
 
+    /// Returns whether the preferred rule for `input` has a credential, whether or not it is available.
+    pub(crate) fn would_use_credential(&self, pod_uid: &str, input: &Input) -> bool {
+        let Some(policy) = self.current_policy() else { return false };
+        !self.evaluate(&policy, pod_uid, input).decision().credential.is_empty()
+    }
+
+    /// Returns whether the supervisor adds TLS under the preferred rule for `input`.
+    pub(crate) fn would_originate_tls(&self, pod_uid: &str, input: &Input) -> bool {
+        let Some(policy) = self.current_policy() else { return false };
+        self.evaluate(&policy, pod_uid, input).outcome.target.as_deref().is_some_and(EgressTarget::originates_tls)
+    }
+
     /// Returns whether a request without a port goes to port 443, given its inputs for ports 80 and 443.
     pub(crate) fn prefers_https(&self, pod_uid: &str, http: Input, https: Input) -> bool {
         let Some(policy) = self.current_policy() else { return false };
@@ -316,13 +374,14 @@ impl Decider {
             evaluation = self.evaluate(&policy, pod_uid, &input);
         }
 
-        let new_permit = Permit::new(evaluation, &permit.endpoint, Vec::new());
+        let new_permit = Permit::new(evaluation, &permit.endpoint, None);
         let decision = &new_permit.outcome.decision;
 
         // The request was sent with a specific credential. A rule that names a different one authorizes a different
         // call.
-        let same_credential =
-            permit.credentials().first().is_none_or(|granted| granted.credential.name() == &*decision.credential);
+        let same_credential = permit.credentials.as_ref().is_none_or(|granted| {
+            permit.outcome.decision.credential == decision.credential && granted.are_declared_by(&policy)
+        });
         decision.allow
             && same_credential
             && permit.is_target_preserved_by(&new_permit)

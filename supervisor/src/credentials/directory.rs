@@ -21,6 +21,7 @@ use nova_model::{Workload, is_plain_name};
 use super::value::{CredentialValue, InvalidCredentialError};
 use super::{Credential, CredentialSource, UnavailableReason};
 use crate::endpoint::table::EndpointTable;
+use crate::policy::active::PolicyCell;
 
 const MAX_FILES: usize = 1_000;
 
@@ -184,7 +185,12 @@ impl CredentialSource for DirectorySource {
         self.entries.load().values().map(|entry| Arc::clone(&entry.credential)).collect()
     }
 
-    fn run_refresh(self: Arc<Self>, _: Arc<EndpointTable>, _: Arc<dyn IdentitySource>) -> BoxFuture<'static, ()> {
+    fn run_refresh(
+        self: Arc<Self>,
+        _: Arc<EndpointTable>,
+        _: Arc<PolicyCell>,
+        _: Arc<dyn IdentitySource>,
+    ) -> BoxFuture<'static, ()> {
         ready(()).boxed()
     }
 }

@@ -104,7 +104,13 @@ impl CredentialFilter<'_> {
             Some(CredentialForm::Header { header }) => name.as_str() == header,
             Some(CredentialForm::Bearer | CredentialForm::Basic) => name == header::AUTHORIZATION,
             Some(CredentialForm::Sigv4 { .. }) => sigv4::REPLACED_HEADERS.contains(name),
-            Some(CredentialForm::Query { .. } | CredentialForm::Placeholder(_)) | None => false,
+            Some(
+                CredentialForm::Query { .. }
+                | CredentialForm::Placeholder(_)
+                | CredentialForm::Svid
+                | CredentialForm::Certificate,
+            )
+            | None => false,
         }
     }
 

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! directory or Vault --> CredentialValue --> Credential --> Injection --> request head
+//!     SPIRE, token endpoint --> TokenCache -----^    \--> client certificate of the TLS handshake
 //! ```
 //!
 //! Values are kept in dedicated memory and read only by `forms`, `sigv4` and `echo`. They implement neither `Debug` nor
@@ -19,6 +20,7 @@ mod filter;
 mod forms;
 mod placeholder;
 pub(crate) mod sigv4;
+mod token;
 mod value;
 mod vault;
 
@@ -31,13 +33,15 @@ use futures_util::future::BoxFuture;
 use nova_daemon::component::Component;
 use nova_daemon::error_chain::BoxError;
 use nova_daemon::file_watch::FileVersions;
-use nova_identity::IdentitySource;
+use nova_engine::data::CredentialEntry;
+use nova_identity::{ClientCertificate, IdentitySource};
 use nova_model::Workload;
 use nova_proto::admin::{Problem, ProblemCode};
 use nova_supervisor_config::CredentialConfig;
 
 use crate::endpoint::EndpointSpec;
 use crate::endpoint::table::EndpointTable;
+use crate::policy::active::PolicyCell;
 
 pub use self::directory::CredentialDirError;
 use self::directory::DirectorySource;
@@ -46,11 +50,15 @@ pub use self::error::InjectionError;
 pub use self::filter::{CredentialFilter, CredentialLocation};
 pub use self::forms::{BodyAction, GrantedCredential, Injection};
 pub use self::placeholder::{PREFIX, find_in_head, first_name};
+pub(crate) use self::token::{PendingFetch, TokenCache, TokenTerms, token_request};
+pub use self::token::{Token, TokenError, parse_token_response};
 pub use self::value::{CredentialValue, InvalidCredentialError};
 use self::vault::VaultSource;
 
 /// Bounds the wait at endpoint start, so that a slow store does not block traffic that needs no credential.
 const INITIAL_FETCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// A client certificate is reported once less than this fraction of its validity period remains.
+const EXPIRY_WARNING_FRACTION: f64 = 0.1;
 
 static NEXT_VERSION: AtomicU64 = AtomicU64::new(1);
 
@@ -76,6 +84,24 @@ impl Credential {
     /// Returns a number that changes with the value and is unique within this process.
     pub fn version(&self) -> u64 {
         self.version
+    }
+
+    /// Returns the chain and key, if the value is a client certificate.
+    pub(crate) fn certificate(&self) -> Option<&ClientCertificate> {
+        self.value.certificate()
+    }
+
+    fn expiry_warning(&self, now: SystemTime) -> Option<Problem> {
+        let validity = &self.certificate()?.validity;
+        let lifetime = validity.end.duration_since(validity.start).unwrap_or_default();
+        let state = match validity.end.duration_since(now) {
+            Ok(remaining) if remaining > lifetime.mul_f64(EXPIRY_WARNING_FRACTION) => return None,
+            Ok(_) => "expires soon",
+            Err(_) => "has expired",
+        };
+
+        let message = format!("the client certificate of credential {} {state}; replace its value", self.name);
+        Some(Problem::new(ProblemCode::CertificateExpiring, message))
     }
 
     /// Parses a credential from file contents, for tests and fuzzing.
@@ -108,13 +134,17 @@ trait CredentialSource: Component {
     fn run_refresh(
         self: Arc<Self>,
         endpoints: Arc<EndpointTable>,
+        policy: Arc<PolicyCell>,
         identity: Arc<dyn IdentitySource>,
     ) -> BoxFuture<'static, ()>;
 }
 
 /// The node's credential store.
 #[derive(Default)]
-pub struct Credentials(Option<Arc<dyn CredentialSource>>);
+pub struct Credentials {
+    source: Option<Arc<dyn CredentialSource>>,
+    tokens: TokenCache,
+}
 
 impl Credentials {
     /// Opens the configured source, reading any files immediately. An invalid value produces a warning and leaves its
@@ -125,12 +155,16 @@ impl Credentials {
             Some(CredentialConfig::Files { dir }) => Some(Arc::new(DirectorySource::open(dir.clone())?)),
             Some(CredentialConfig::Vault(config)) => Some(Arc::new(VaultSource::new(config.clone()))),
         };
-        Ok(Self(source))
+        Ok(Self { source, tokens: TokenCache::default() })
+    }
+
+    pub(crate) fn tokens(&self) -> &TokenCache {
+        &self.tokens
     }
 
     /// Returns the current value of credential `name` for `workload`.
     pub fn get(&self, workload: &Workload, name: &str) -> Result<Arc<Credential>, UnavailableReason> {
-        self.0.as_ref().ok_or(UnavailableReason::Missing)?.get(workload, name)
+        self.source.as_ref().ok_or(UnavailableReason::Missing)?.get(workload, name)
     }
 
     pub(crate) fn any_stale(&self, endpoint: &EndpointSpec) -> bool {
@@ -141,16 +175,26 @@ impl Credentials {
     /// Briefly waits for the first fetch of the endpoint's credentials, so that the app's first requests are not
     /// denied.
     pub(crate) async fn wait_for_fetch(&self, endpoint: &EndpointSpec) {
-        let Some(source) = &self.0 else { return };
+        let Some(source) = &self.source else { return };
         let fetched = source.wait_for_fetch(&endpoint.workload, &endpoint.credentials);
         let _timed_out = tokio::time::timeout(INITIAL_FETCH_TIMEOUT, fetched).await;
     }
 
-    /// Keeps credentials from a remote store up to date, authenticating with SVIDs from `identity`.
-    pub async fn run_refresh(self: Arc<Self>, endpoints: Arc<EndpointTable>, identity: Arc<dyn IdentitySource>) {
-        if let Some(source) = &self.0 {
-            Arc::clone(source).run_refresh(endpoints, identity).await;
-        }
+    /// Keeps credentials from a remote store up to date, authenticating with SVIDs from `identity`, and erases unused
+    /// tokens. Runs until dropped.
+    pub async fn run_refresh(
+        self: Arc<Self>,
+        endpoints: Arc<EndpointTable>,
+        policy: Arc<PolicyCell>,
+        identity: Arc<dyn IdentitySource>,
+    ) {
+        let refresh_store = async {
+            if let Some(source) = &self.source {
+                Arc::clone(source).run_refresh(Arc::clone(&endpoints), Arc::clone(&policy), identity).await;
+            }
+        };
+
+        tokio::join!(refresh_store, self.tokens.run_eviction(&endpoints, &policy));
     }
 }
 
@@ -160,15 +204,23 @@ impl Component for Credentials {
     }
 
     fn warnings(&self, now: SystemTime) -> Vec<Problem> {
-        let Some(source) = &self.0 else { return Vec::new() };
-        let unlocked = source.cached().iter().filter(|credential| !credential.value.is_locked()).count();
-        let remedy = "raise the locked memory limit (LimitMEMLOCK), and allow the mlock syscall";
-        let warning = (unlocked > 0).then(|| format!("{unlocked} credentials may be swapped to disk: {remedy}"));
-        source
-            .warnings(now)
-            .into_iter()
-            .chain(warning.map(|message| Problem::new(ProblemCode::MemoryUnlocked, message)))
-            .collect()
+        let mut problems = self.tokens.warnings();
+        let mut cached = self.tokens.cached();
+        if let Some(source) = &self.source {
+            problems.extend(source.warnings(now));
+            cached.extend(source.cached());
+        }
+
+        problems.extend(cached.iter().filter_map(|credential| credential.expiry_warning(now)));
+
+        let unlocked = cached.iter().filter(|credential| !credential.value.is_locked()).count();
+        if unlocked > 0 {
+            let remedy = "raise the locked memory limit (LimitMEMLOCK), and allow the mlock syscall";
+            let message = format!("{unlocked} credentials may be swapped to disk: {remedy}");
+            problems.push(Problem::new(ProblemCode::MemoryUnlocked, message));
+        }
+
+        problems
     }
 
     fn reload_error_code(&self) -> ProblemCode {
@@ -176,12 +228,18 @@ impl Component for Credentials {
     }
 
     fn watched_files(&self) -> FileVersions {
-        self.0.as_ref().map(|source| source.watched_files()).unwrap_or_default()
+        self.source.as_ref().map(|source| source.watched_files()).unwrap_or_default()
     }
 
     fn reload(&self) -> Result<(), BoxError> {
-        self.0.as_ref().map_or(Ok(()), |source| source.reload())
+        self.source.as_ref().map_or(Ok(()), |source| source.reload())
     }
+}
+
+/// Returns whether a credential needs a stored value. That is assumed while no rule uses it.
+pub(crate) fn is_stored(policy: &PolicyCell, name: &str) -> bool {
+    let Some(policy) = policy.load() else { return true };
+    policy.data().credentials.get(name).is_none_or(CredentialEntry::is_stored)
 }
 
 #[cfg(test)]

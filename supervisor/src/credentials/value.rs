@@ -3,6 +3,8 @@
 use std::io;
 
 use nova_daemon::sys::SecretBytes;
+use nova_identity::ClientCertificate;
+use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Deserializer};
 use zeroize::Zeroizing;
 
@@ -15,6 +17,8 @@ pub enum InvalidCredentialError {
     /// The file is unreadable, is not a regular file, or is accessible to other users.
     #[error(transparent)]
     File(#[from] nova_identity::IdentityError),
+    #[error("expected a certificate chain, leaf first, and its unencrypted key: {0}")]
+    Certificate(nova_identity::IdentityError),
     #[error("the value is empty; write the secret into it")]
     Empty,
     #[error("the value has more than {MAX_VALUE_LEN} bytes")]
@@ -22,7 +26,8 @@ pub enum InvalidCredentialError {
     /// A line break, NUL or similar byte, which would allow header injection.
     #[error(
         "the value contains a line break, another control character or invalid UTF-8; write only the secret, \
-         on one line (printf %s), or AWS keys as JSON with access_key_id and secret_access_key"
+         on one line (printf %s), AWS keys as JSON with access_key_id and secret_access_key, or a certificate \
+         and its key as PEM"
     )]
     ControlCharacter,
     #[error(
@@ -34,10 +39,11 @@ pub enum InvalidCredentialError {
     Alloc(#[source] io::Error),
 }
 
-/// A credential's value: one line of text, AWS keys, or single-line JSON that is both.
+/// A credential's value: one line of text, AWS keys, single-line JSON that is both, or a client certificate.
 pub struct CredentialValue {
     text: Option<SecretBytes>,
     keys: Option<AwsKeys>,
+    certificate: Option<ClientCertificate>,
 }
 
 pub(super) struct AwsKeys {
@@ -90,6 +96,12 @@ impl CredentialValue {
             return Err(InvalidCredentialError::Empty);
         }
 
+        if line.contains(&b'\n') && line.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"-----BEGIN ")) {
+            let certificate =
+                ClientCertificate::from_pem("the value", file).map_err(InvalidCredentialError::Certificate)?;
+            return Ok(Self { text: None, keys: None, certificate: Some(certificate) });
+        }
+
         let keys = AwsKeys::parse(line)?;
         let text = if is_printable(line) {
             Some(SecretBytes::new(line).map_err(InvalidCredentialError::Alloc)?)
@@ -99,7 +111,7 @@ impl CredentialValue {
         if text.is_none() && keys.is_none() {
             Err(InvalidCredentialError::ControlCharacter)
         } else {
-            Ok(Self { text, keys })
+            Ok(Self { text, keys, certificate: None })
         }
     }
 
@@ -113,7 +125,8 @@ impl CredentialValue {
             fields.access_key_id.zip(fields.secret_access_key).ok_or(InvalidCredentialError::MissingField)?;
         let keys =
             AwsKeys::from_raw(RawAwsKeys { access_key_id, secret_access_key, session_token: fields.session_token })?;
-        keys.map(|keys| Self { text: None, keys: Some(keys) }).ok_or(InvalidCredentialError::ControlCharacter)
+        let keys = keys.ok_or(InvalidCredentialError::ControlCharacter)?;
+        Ok(Self { text: None, keys: Some(keys), certificate: None })
     }
 
     pub(super) fn text(&self) -> Option<&[u8]> {
@@ -124,7 +137,20 @@ impl CredentialValue {
         self.keys.as_ref()
     }
 
+    pub(super) fn certificate(&self) -> Option<&ClientCertificate> {
+        self.certificate.as_ref()
+    }
+
+    /// Returns the certificate chain, which also identifies its key.
+    fn chain(&self) -> &[CertificateDer<'static>] {
+        self.certificate.as_ref().map_or(&[], |certificate| &certificate.certified_key.cert)
+    }
+
     pub(super) fn is_locked(&self) -> bool {
+        if let Some(certificate) = &self.certificate {
+            return certificate.is_locked;
+        }
+
         let keys = self.keys.iter().flat_map(|keys| [Some(&keys.secret), keys.session.as_ref()]);
         keys.chain([self.text.as_ref()]).flatten().all(SecretBytes::is_locked)
     }
@@ -132,7 +158,9 @@ impl CredentialValue {
 
 impl PartialEq for CredentialValue {
     fn eq(&self, other: &Self) -> bool {
-        self.text() == other.text() && self.keys.as_ref().map(AwsKeys::parts) == other.keys.as_ref().map(AwsKeys::parts)
+        self.text() == other.text()
+            && self.chain() == other.chain()
+            && self.keys.as_ref().map(AwsKeys::parts) == other.keys.as_ref().map(AwsKeys::parts)
     }
 }
 

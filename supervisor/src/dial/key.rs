@@ -14,7 +14,7 @@ use nova_proto::ids::PodUid;
 
 use super::parent::NextHop;
 use super::{Dialer, UpstreamProtocol};
-use crate::authz::Permit;
+use crate::authz::{GrantedCertificate, Permit};
 use crate::endpoint::services::Alias;
 use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::net::guest::visible_client;
@@ -49,13 +49,31 @@ enum Destination {
         tls: bool,
         /// Serial number of the caller's SVID, which is presented as the client certificate.
         svid: String,
-        /// Version of the trust bundle that verified the callee, or 0 if the destination is not a workload.
+        /// Version of the trust bundle that verified the callee, or 0 if it is not verified by SPIFFE ID.
         trust: u64,
-        /// Credential versions, so that one connection never carries an old and a new value.
+        /// The client certificate for an external host.
+        certificate: Option<CertificateVersion>,
+        /// Versions of stored credentials, so that one connection never carries an old and a new value.
         credentials: Vec<u64>,
         /// Parent proxy name and version, since its login may change.
         proxy: Option<(String, u64)>,
     },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum CertificateVersion {
+    /// The SVID whose serial number is in the key.
+    Svid,
+    Stored(u64),
+}
+
+impl From<&GrantedCertificate> for CertificateVersion {
+    fn from(granted: &GrantedCertificate) -> Self {
+        match granted {
+            GrantedCertificate::Svid(_) => Self::Svid,
+            GrantedCertificate::Stored(credential) => Self::Stored(credential.version()),
+        }
+    }
 }
 
 /// Everything in a bundle that determines an egress connection: the SPIFFE ID, address ranges, TLS mode, proxy and CAs.
@@ -121,7 +139,7 @@ impl PoolKey {
         let input = permit.input();
         let target = permit.target();
         let host = input.dest_host().unwrap_or_default();
-        let is_workload = matches!(target, Some(EgressTarget::Workload { .. }));
+        let verifies_svid = target.and_then(EgressTarget::spiffe_id).is_some();
 
         let proxy = match target.map(|target| dialer.parents.next_hop(target, host)) {
             Some(NextHop::Proxy(parent)) => Some((parent.name().to_owned(), parent.version())),
@@ -136,7 +154,8 @@ impl PoolKey {
             would_deny: permit.would_deny(),
             tls: permit.originates_tls(),
             svid: caller.svid.current().map(|svid| svid.serial.clone()).unwrap_or_default(),
-            trust: if is_workload { dialer.tls.trust_version() } else { 0 },
+            trust: if verifies_svid { dialer.tls.trust_version() } else { 0 },
+            certificate: permit.certificate().map(CertificateVersion::from),
             credentials: permit.credentials().iter().map(|granted| granted.credential.version()).collect(),
             proxy,
         };

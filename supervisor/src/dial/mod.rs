@@ -265,9 +265,8 @@ impl Dialer {
             Some(EgressTarget::Workload { spiffe_id, .. }) => {
                 self.tls.connect_workload(stream, caller, spiffe_id, alpn, addr).await
             }
-            Some(target) => {
-                let ca = if let EgressTarget::External { ca, .. } = target { ca.as_deref() } else { None };
-                let result = self.tls.connect_external(stream, host, ca, alpn, permit, addr).await;
+            Some(_) => {
+                let result = self.tls.connect_external(stream, host, caller, alpn, permit, addr).await;
                 result.inspect_err(|_| {
                     if only_http1 {
                         fallback.clear();

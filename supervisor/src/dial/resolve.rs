@@ -476,6 +476,7 @@ mod tests {
             port: 443,
             tls: UpstreamTls::Passthrough,
             ca: None,
+            spiffe_id: None,
             addresses: Vec::new(),
             intercept: false,
             sni_optional: false,

@@ -1,4 +1,4 @@
-//! TLS origination: mTLS with the caller's SVID to workloads, and hostname-verified TLS to external hosts.
+//! TLS origination: mTLS with the caller's SVID to workloads, and TLS with the rule's settings to external hosts.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -7,22 +7,24 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use nova_audit::{DetailCode, Reason};
+use nova_engine::data::EgressTarget;
 use nova_engine::engine::CaCertificates;
 use nova_identity::RootSet;
 use nova_proto::ids::SpiffeId;
 use rustls::ClientConfig;
+use rustls::sign::CertifiedKey;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::TlsConnector;
 
 use super::UpstreamDialError;
 use super::protocol::Alpn;
-use crate::authz::Permit;
+use crate::authz::{GrantedCertificate, Permit};
 use crate::cause::log_cause;
 use crate::endpoint::Endpoint;
 use crate::net::stream::Stream;
 use crate::tls::{
     ALPN_HTTP2, ALPN_NOVA, Callee, ExternalRoots, HandshakeError, TlsVersions, TrustCell, client_config_for_external,
-    client_config_for_workload,
+    client_config_for_spiffe_id, client_config_for_workload, with_client_certificate,
 };
 
 /// Handshake timeout for external hosts.
@@ -74,7 +76,51 @@ impl TlsOriginator {
     ) -> Result<Stream, UpstreamDialError> {
         let config = self.workload_config(caller, callee, alpn)?;
         let name = ServerName::IpAddress(addr.ip().into());
-        let mut stream = handshake(stream, config, name, addr, WORKLOAD_HANDSHAKE_TIMEOUT).await?;
+        let stream = handshake(stream, config, name, addr, WORKLOAD_HANDSHAKE_TIMEOUT).await?;
+        self.attach_callee(stream, addr)
+    }
+
+    /// Performs a TLS handshake with an external host, and offers the permit's client certificate.
+    ///
+    /// The server must have the rule's SPIFFE ID, or else the name `host` under the Web PKI roots or the rule's own CA.
+    pub(super) async fn connect_external(
+        &self,
+        stream: Stream,
+        host: &str,
+        caller: &Endpoint,
+        alpn: Alpn,
+        permit: &Permit,
+        addr: SocketAddr,
+    ) -> Result<Stream, UpstreamDialError> {
+        let ca = if let Some(EgressTarget::External { ca, .. }) = permit.target() { ca.as_deref() } else { None };
+        let spiffe_id = permit.target().and_then(EgressTarget::spiffe_id);
+        let mut config = match spiffe_id {
+            Some(id) => self.spiffe_config(id, ca, alpn)?,
+            None => self.external_config(ca, alpn, permit)?,
+        };
+
+        // The cached configurations serve all callers, so they never hold a certificate.
+        if let Some(granted) = permit.certificate() {
+            let certificate = client_certificate(granted, caller).ok_or(dial_error(HandshakeError::NoSvid, addr))?;
+            config = with_client_certificate(&config, certificate);
+        }
+
+        let name = ServerName::try_from(host.to_owned()).map_err(|_| UpstreamDialError::new(Reason::BadDestination))?;
+        let result = handshake(stream, config, name, addr, EXTERNAL_HANDSHAKE_TIMEOUT).await;
+        if spiffe_id.is_some() {
+            return self.attach_callee(result?, addr);
+        }
+
+        if result.as_ref().is_err_and(|error| error.detail == Some(DetailCode::PeerExpired)) {
+            // The rule's CA may have expired during the handshake, which is not the peer's fault.
+            self.external_config(ca, alpn, permit)?;
+        }
+
+        result
+    }
+
+    /// Stores the server's identity in `stream`, which then closes if its SVID is no longer trusted.
+    fn attach_callee(&self, mut stream: Stream, addr: SocketAddr) -> Result<Stream, UpstreamDialError> {
         if let Stream::TlsClient(tls, callee_slot) = &mut stream {
             let chain = tls.get_ref().1.peer_certificates().unwrap_or_default();
             let callee = Callee::from_chain(chain, &self.trust);
@@ -84,26 +130,15 @@ impl TlsOriginator {
         Ok(stream)
     }
 
-    /// Performs a TLS handshake with an external host, verifying its name against the Web PKI roots or the rule's own
-    /// CA.
-    pub(super) async fn connect_external(
+    fn spiffe_config(
         &self,
-        stream: Stream,
-        host: &str,
+        id: &SpiffeId,
         ca: Option<&str>,
         alpn: Alpn,
-        permit: &Permit,
-        addr: SocketAddr,
-    ) -> Result<Stream, UpstreamDialError> {
-        let config = self.external_config(ca, alpn, permit)?;
-        let name = ServerName::try_from(host.to_owned()).map_err(|_| UpstreamDialError::new(Reason::BadDestination))?;
-        let result = handshake(stream, config, name, addr, EXTERNAL_HANDSHAKE_TIMEOUT).await;
-        if result.as_ref().is_err_and(|error| error.detail == Some(DetailCode::PeerExpired)) {
-            // The rule's CA may have expired during the handshake, which is not the peer's fault.
-            self.external_config(ca, alpn, permit)?;
-        }
-
-        result
+    ) -> Result<Arc<ClientConfig>, UpstreamDialError> {
+        let trust = Arc::clone(&self.trust);
+        let ca = ca.map(str::to_owned);
+        client_config_for_spiffe_id(trust, id.clone(), ca, alpn, self.versions).map_err(config_failure)
     }
 
     fn workload_config(
@@ -167,6 +202,14 @@ impl TlsOriginator {
 
         configs.insert(key, (Arc::clone(&config), valid_until));
         Ok(config)
+    }
+}
+
+/// Returns the chain and key of `granted`, or `None` if it is an SVID that has expired.
+fn client_certificate(granted: &GrantedCertificate, caller: &Endpoint) -> Option<Arc<CertifiedKey>> {
+    match granted {
+        GrantedCertificate::Svid(_) => Some(Arc::clone(&caller.svid.current()?.certified_key)),
+        GrantedCertificate::Stored(credential) => Some(Arc::clone(&credential.certificate()?.certified_key)),
     }
 }
 

@@ -1,10 +1,11 @@
 //! A minimal HTTP client for operator-run services: bundle servers, token issuers' JWKS endpoints and credential
-//! stores.
+//! stores. [`exchange`] also serves token endpoints, which are dialed with a permit.
 //!
 //! Requests are bounded in time and size, and redirects are not followed. The body is returned unvalidated and is
 //! zeroized on drop, since it may be a secret.
 
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +21,6 @@ use nova_model::ssrf_guard::AddressGuard;
 use nova_supervisor_config::{ServiceTransport, ServiceUrl};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use rustls::sign::SingleCertAndKey;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, timeout_at};
@@ -28,9 +28,11 @@ use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
 use crate::net::direct;
-use crate::tls::{ALPN_HTTP1, ExternalRoots, TlsVersions, client_config_for_external};
+use crate::tls::{ALPN_HTTP1, ExternalRoots, TlsVersions, client_config_for_external, with_client_certificate};
 
-type Sender = http1::SendRequest<Full<Bytes>>;
+trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
 
 /// The location of an HTTP service and how to authenticate it.
 #[derive(Debug, Clone)]
@@ -96,18 +98,8 @@ impl RemoteService {
     pub(crate) async fn send(&self, request: Request<Bytes>, limits: FetchLimits) -> Result<FetchResponse, FetchError> {
         let request = self.with_host_header(request)?;
         let connect = tokio::time::timeout(limits.connect_timeout, self.connect());
-        let mut sender = connect.await.map_err(|_| FetchError::TimedOut)??;
-        let deadline = Instant::now() + limits.response_timeout;
-        let response = timeout_at(deadline, sender.send_request(request)).await.map_err(|_| FetchError::TimedOut)?;
-        let (head, body) = response.map_err(unreachable_error)?.into_parts();
-        let body = timeout_at(deadline, read_body(&head.headers, body, limits.max_body_bytes)).await;
-
-        let (body, is_truncated) = match body.unwrap_or(Err(FetchError::TimedOut)) {
-            Ok(body) => (body, false),
-            Err(error) if head.status == StatusCode::OK => return Err(error),
-            Err(_) => (Zeroizing::default(), true),
-        };
-        Ok(FetchResponse { status: head.status, headers: head.headers, body, is_truncated })
+        let stream = connect.await.map_err(|_| FetchError::TimedOut)??;
+        exchange(stream, request, limits).await
     }
 
     /// Returns the URL without its path, for use in messages.
@@ -120,27 +112,27 @@ impl RemoteService {
     }
 
     /// Inserts `Host` as the first header.
-    fn with_host_header(&self, request: Request<Bytes>) -> Result<Request<Full<Bytes>>, FetchError> {
+    fn with_host_header(&self, request: Request<Bytes>) -> Result<Request<Bytes>, FetchError> {
         let host = HeaderValue::from_str(&self.url.authority).map_err(unreachable_error)?;
         let (mut head, body) = request.into_parts();
         let headers = std::mem::replace(&mut head.headers, HeaderMap::from_iter([(HOST, host)]));
         head.headers.extend(headers);
-        Ok(Request::from_parts(head, Full::new(body)))
+        Ok(Request::from_parts(head, body))
     }
 
     /// Opens a new connection for each request. A long poll would occupy one anyway, and reconnecting picks up a
     /// replaced server.
-    async fn connect(&self) -> Result<Sender, FetchError> {
+    async fn connect(&self) -> Result<Box<dyn Transport>, FetchError> {
         match &self.url.transport {
             ServiceTransport::Unix(path) => {
-                handshake(direct::connect_unix(path, self.uid).await.map_err(unreachable_error)?).await
+                Ok(Box::new(direct::connect_unix(path, self.uid).await.map_err(unreachable_error)?))
             }
-            ServiceTransport::Plain { host, port } => handshake(self.connect_tcp(host, *port).await?).await,
+            ServiceTransport::Plain { host, port } => Ok(Box::new(self.connect_tcp(host, *port).await?)),
             ServiceTransport::Tls { host, port } => {
                 let config = self.tls_config()?;
                 let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(unreachable_error)?;
                 let stream = TlsConnector::from(config).connect(name, self.connect_tcp(host, *port).await?).await;
-                handshake(stream.map_err(unreachable_error)?).await
+                Ok(Box::new(stream.map_err(unreachable_error)?))
             }
         }
     }
@@ -154,15 +146,13 @@ impl RemoteService {
     }
 
     fn tls_config(&self) -> Result<Arc<ClientConfig>, FetchError> {
-        let mut config = client_config_for_external(&self.roots()?, &[ALPN_HTTP1], TlsVersions::Tls12And13)
+        let config = client_config_for_external(&self.roots()?, &[ALPN_HTTP1], TlsVersions::Tls12And13)
             .map_err(|error| FetchError::Ca(error.to_string()))?;
-        if let Some((chain, key)) = &self.client {
-            let certificate = read_client_certificate(chain, key)
-                .map_err(|error| FetchError::ClientCertificate(error.to_string()))?;
-            Arc::make_mut(&mut config).client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certificate));
-        }
+        let Some((chain, key)) = &self.client else { return Ok(config) };
 
-        Ok(config)
+        let certificate =
+            read_client_certificate(chain, key).map_err(|error| FetchError::ClientCertificate(error.to_string()))?;
+        Ok(with_client_certificate(&config, certificate))
     }
 
     fn roots(&self) -> Result<ExternalRoots, FetchError> {
@@ -172,11 +162,41 @@ impl RemoteService {
     }
 }
 
-async fn handshake(stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) -> Result<Sender, FetchError> {
+/// Sends one HTTP/1.1 request on `stream`, reads the response, and closes the stream. It spawns no task.
+pub(crate) async fn exchange(
+    stream: impl AsyncRead + AsyncWrite + Unpin,
+    request: Request<Bytes>,
+    limits: FetchLimits,
+) -> Result<FetchResponse, FetchError> {
     let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(unreachable_error)?;
-    // The task exits when the sender is dropped, at the latest when the request times out.
-    tokio::spawn(connection);
-    Ok(sender)
+    let mut response = pin!(receive(sender, request, limits));
+
+    tokio::select! {
+        biased;
+        response = &mut response => return response,
+        // The request or its response body reports any error.
+        _ = connection => {}
+    }
+
+    response.await
+}
+
+async fn receive(
+    mut sender: http1::SendRequest<Full<Bytes>>,
+    request: Request<Bytes>,
+    limits: FetchLimits,
+) -> Result<FetchResponse, FetchError> {
+    let deadline = Instant::now() + limits.response_timeout;
+    let response = timeout_at(deadline, sender.send_request(request.map(Full::new))).await;
+    let (head, body) = response.map_err(|_| FetchError::TimedOut)?.map_err(unreachable_error)?.into_parts();
+    let body = timeout_at(deadline, read_body(&head.headers, body, limits.max_body_bytes)).await;
+
+    let (body, is_truncated) = match body.unwrap_or(Err(FetchError::TimedOut)) {
+        Ok(body) => (body, false),
+        Err(error) if head.status == StatusCode::OK => return Err(error),
+        Err(_) => (Zeroizing::default(), true),
+    };
+    Ok(FetchResponse { status: head.status, headers: head.headers, body, is_truncated })
 }
 
 async fn read_body(

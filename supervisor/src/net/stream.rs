@@ -23,7 +23,7 @@ use crate::limits::addresses::Address;
 use crate::limits::circuit_breaker::DestinationPermit;
 use crate::limits::links::LinkPermit;
 use crate::limits::memory;
-use crate::tls::Callee;
+use crate::tls::{Callee, mark_certificate_rejection};
 
 /// A connection over any supported transport.
 pub enum Stream {
@@ -35,7 +35,7 @@ pub enum Stream {
     TlsServer(Box<server::TlsStream<TcpStream>>),
     /// An app's outbound TLS, terminated by the supervisor in place of the destination.
     Intercepted(Box<server::TlsStream<PrefixedStream>>),
-    /// TLS originated by the supervisor, over TCP or a parent proxy's tunnel. Includes the callee if it is a workload.
+    /// TLS originated by the supervisor, over TCP or a parent proxy's tunnel. Includes the callee if it has an SVID.
     TlsClient(Box<client::TlsStream<Stream>>, Option<Arc<Callee>>),
     /// A connection to a guest, with its reservation against the relay's connection limit.
     Guest(Box<GuestStream>, LinkPermit),
@@ -71,7 +71,7 @@ impl Stream {
         tls.get_ref().1.peer_certificates()?.first()
     }
 
-    /// Returns the callee, if this is a TLS client stream to a workload.
+    /// Returns the callee, if this is a TLS client stream to a server that was verified by its SPIFFE ID.
     pub fn callee(&self) -> Option<&Arc<Callee>> {
         let Self::TlsClient(_, callee) = self else { return None };
         callee.as_ref()
@@ -174,7 +174,7 @@ impl AsyncRead for Stream {
             Self::Tcp(tcp) | Self::Dialled(tcp, ..) => Pin::new(tcp).poll_read(cx, buf),
             Self::TlsServer(tls) => poll_read_tls(tls, cx, buf),
             Self::Intercepted(tls) => poll_read_tls(tls, cx, buf),
-            Self::TlsClient(tls, _) => Pin::new(tls).poll_read(cx, buf),
+            Self::TlsClient(tls, _) => Pin::new(tls).poll_read(cx, buf).map_err(mark_certificate_rejection),
             Self::Guest(guest, _) => Pin::new(guest).poll_read(cx, buf),
         }
     }

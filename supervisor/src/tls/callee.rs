@@ -37,7 +37,7 @@ impl Callee {
     }
 }
 
-/// Resolves when the callee is no longer trusted. Never resolves without a callee, as for guests and external hosts.
+/// Resolves when the callee is no longer trusted. Never resolves without a callee, as for a host verified by name.
 pub async fn until_distrusted(callee: Option<&Callee>) {
     let Some(callee) = callee else { return std::future::pending().await };
     let mut trust = callee.trust.watch();

@@ -1,4 +1,4 @@
-//! TLS client configurations. Workloads are verified by SPIFFE ID, and external hosts by DNS name.
+//! TLS client configurations. Workloads are verified by SPIFFE ID, and external hosts by DNS name or SPIFFE ID.
 
 use std::sync::Arc;
 
@@ -9,7 +9,8 @@ use rustls::client::{Resumption, verify_server_name};
 use rustls::crypto::verify_tls12_signature;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-use rustls::{CertificateError, ClientConfig, Error, PeerIncompatible};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{CertificateError, ClientConfig, Error};
 
 use super::chain_cache::identify_cached;
 use super::failure::{WorkloadVerifyError, other_certificate_error, to_rustls};
@@ -29,7 +30,7 @@ pub fn client_config_for_workload(
     expected: SpiffeId,
     alpn: &[&[u8]],
 ) -> Result<Arc<ClientConfig>, Error> {
-    let verifier = WorkloadVerifier { svid: Arc::clone(&svid), trust, expected };
+    let verifier = SpiffeVerifier { own_svid: Some(Arc::clone(&svid)), trust, expected, ca: None };
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(TlsVersions::Tls13.protocol_versions())?
         .dangerous()
@@ -39,6 +40,26 @@ pub fn client_config_for_workload(
     config.alpn_protocols = alpn_protocols(alpn);
     config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
+}
+
+/// Builds the client configuration for an external host that must present the SVID `expected`, whatever its DNS name.
+///
+/// `ca` names the external CA or federated trust domain that must have issued it. `None` is our own trust bundle.
+pub(crate) fn client_config_for_spiffe_id(
+    trust: Arc<TrustCell>,
+    expected: SpiffeId,
+    ca: Option<String>,
+    alpn: &[&[u8]],
+    versions: TlsVersions,
+) -> Result<Arc<ClientConfig>, Error> {
+    config_without_certificate(Arc::new(SpiffeVerifier { own_svid: None, trust, expected, ca }), alpn, versions)
+}
+
+/// Returns a copy of `config` that presents `certificate` to a server that asks for one.
+pub(crate) fn with_client_certificate(config: &ClientConfig, certificate: Arc<CertifiedKey>) -> Arc<ClientConfig> {
+    let mut config = config.clone();
+    config.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(certificate));
+    Arc::new(config)
 }
 
 /// The trust anchors for an external host.
@@ -80,10 +101,18 @@ pub fn client_config_for_external(
         return Err(Error::General("no currently valid CA certificate to verify the host".to_owned()));
     }
 
+    config_without_certificate(Arc::new(HostVerifier(roots.clone())), alpn, versions)
+}
+
+fn config_without_certificate(
+    verifier: Arc<dyn ServerCertVerifier>,
+    alpn: &[&[u8]],
+    versions: TlsVersions,
+) -> Result<Arc<ClientConfig>, Error> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(versions.protocol_versions())?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(HostVerifier(roots.clone())))
+        .with_custom_certificate_verifier(verifier)
         .with_no_client_auth();
 
     config.alpn_protocols = alpn_protocols(alpn);
@@ -91,15 +120,18 @@ pub fn client_config_for_external(
     Ok(Arc::new(config))
 }
 
-/// Accepts exactly one SPIFFE ID, verified against our own trust bundle.
+/// Accepts exactly one SPIFFE ID from one CA.
 #[derive(Debug)]
-struct WorkloadVerifier {
-    svid: Arc<SvidCell>,
+struct SpiffeVerifier {
+    /// The SVID without which the client must not connect.
+    own_svid: Option<Arc<SvidCell>>,
     trust: Arc<TrustCell>,
     expected: SpiffeId,
+    /// The name of the issuer in rules, or `None` for our own trust bundle.
+    ca: Option<String>,
 }
 
-impl ServerCertVerifier for WorkloadVerifier {
+impl ServerCertVerifier for SpiffeVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -109,13 +141,13 @@ impl ServerCertVerifier for WorkloadVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         // rustls would continue without a client certificate, but a caller with no SVID must not connect at all.
-        if self.svid.current().is_none() {
+        if self.own_svid.as_ref().is_some_and(|svid| svid.current().is_none()) {
             return Err(other_certificate_error(WorkloadVerifyError::NoSvid));
         }
 
         let peer =
             identify_cached(leaf, intermediates, &self.trust.load_full(), CertUsage::Server, now).map_err(to_rustls)?;
-        if peer.ca.is_some() || peer.spiffe_id.as_ref() != Some(&self.expected) {
+        if peer.ca != self.ca || peer.spiffe_id.as_ref() != Some(&self.expected) {
             let found = peer.label();
             let expected = self.expected.clone();
             return Err(other_certificate_error(WorkloadVerifyError::UnexpectedIdentity { found, expected }));
@@ -124,7 +156,7 @@ impl ServerCertVerifier for WorkloadVerifier {
         Ok(ServerCertVerified::assertion())
     }
 
-    signature_methods!(tls12: |_, _, _, _| Err(PeerIncompatible::ServerDoesNotSupportTls12Or13.into()));
+    signature_methods!(tls12: verify_tls12_signature);
 }
 
 /// Verifies an external host by DNS name, with bounded path building.

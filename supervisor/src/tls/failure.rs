@@ -160,6 +160,22 @@ impl From<&IdentifyError> for HandshakeError {
     }
 }
 
+/// Changes the kind of a read error if the server has rejected our certificate, which in TLS 1.3 it does after the
+/// handshake. h2 keeps only the kind and the text of an I/O error.
+pub(crate) fn mark_certificate_rejection(error: io::Error) -> io::Error {
+    match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
+        Some(alert) if HandshakeError::from(alert) == HandshakeError::RejectedByPeer => {
+            io::Error::new(io::ErrorKind::PermissionDenied, alert.clone())
+        }
+        _ => error,
+    }
+}
+
+/// Returns whether [`mark_certificate_rejection`] has marked `error`. The kernel's errors have no payload.
+pub(crate) fn is_certificate_rejection(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::PermissionDenied && error.get_ref().is_some()
+}
+
 /// A workload verifier error that is unrelated to chain validation.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum WorkloadVerifyError {

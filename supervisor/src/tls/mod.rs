@@ -6,6 +6,7 @@
 //! inbound      port_config(svid or file, clients, versions) -> handshake -> quickack -> peer_identity
 //! outbound     client_config_for_workload(svid, trust, expected)   exact SPIFFE ID, own trust bundle
 //!              client_config_for_external(roots)                   DNS name, web roots or the rule's CA
+//!              client_config_for_spiffe_id(trust, expected, ca)    exact SPIFFE ID, own bundle or the rule's CA
 //! intercepted  a leaf for the destination host, signed by the pod's CA
 //! ```
 //!
@@ -31,7 +32,9 @@ use rustls::crypto::CryptoProvider;
 pub use self::callee::{Callee, until_distrusted};
 pub use self::certificates::{CertificateCell, Certificates};
 pub use self::client::{ExternalRoots, client_config_for_external, client_config_for_workload};
+pub(crate) use self::client::{client_config_for_spiffe_id, with_client_certificate};
 pub use self::failure::HandshakeError;
+pub(crate) use self::failure::{is_certificate_rejection, mark_certificate_rejection};
 pub use self::leaf_cache::LeafCache;
 pub use self::peer_verifier::{DEFAULT_PEER_GRACE, PeerVerifier, peer_identity};
 pub use self::server::{ClientAuth, TlsVersions, port_config, quickack, server_config};

@@ -13,7 +13,7 @@ use base64::engine::general_purpose::STANDARD;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
 use nova_daemon::component::Component;
-use nova_identity::{DevCa, DevSource, IdentityRequest, IdentitySource, OwnTokenError, Subscription, TrustBundles};
+use nova_identity::{DevCa, DevSource, IdentityRequest, IdentitySource, JwtSvidError, Subscription, TrustBundles};
 use nova_supervisor::credentials::Credentials;
 use nova_supervisor::endpoint::table::EndpointTable;
 use nova_supervisor::endpoint::{Endpoint, EndpointSpec};
@@ -58,7 +58,7 @@ impl IdentitySource for JwtSource {
         ready(()).boxed()
     }
 
-    fn fetch_own_token(&self, audience: &str) -> BoxFuture<'_, Result<Zeroizing<String>, OwnTokenError>> {
+    fn fetch_own_token(&self, audience: &str) -> BoxFuture<'_, Result<Zeroizing<String>, JwtSvidError>> {
         assert!(!self.panic_once.swap(false, Ordering::SeqCst), "injected panic");
         let claims = json!({"sub": SUPERVISOR_ID, "aud": [audience], "iat": now(), "exp": now() + 300});
         ready(Ok(Zeroizing::new(sign(&self.key.header(), &claims, &self.key)))).boxed()
@@ -107,7 +107,11 @@ fn logs_in_and_renews_with_jwt_svid() {
         let url = ServiceUrl { transport, authority: format!("localhost:{}", address.port()), path: "/".to_owned() };
         let login = VaultLogin::Svid { mount: "jwt".to_owned(), role: role.to_owned() };
         let credentials = open(url, None, Some(dir.path().join("ca.pem")), login);
-        runtime.spawn(Arc::clone(&credentials).run_refresh(Arc::clone(&endpoints), Arc::clone(&identity)));
+        runtime.spawn(Arc::clone(&credentials).run_refresh(
+            Arc::clone(&endpoints),
+            Arc::default(),
+            Arc::clone(&identity),
+        ));
         credentials
     };
 
@@ -142,7 +146,11 @@ async fn sends_no_token_to_untrusted_socket() {
     let url = ServiceUrl { transport, authority: "localhost".to_owned(), path: "/".to_owned() };
     let credentials = open(url, Some(vault_uid), None, VaultLogin::Token(token));
     let identity = Arc::new(DevSource::new(true, DevCa::generate().unwrap()).unwrap());
-    let refresh_task = tokio::spawn(Arc::clone(&credentials).run_refresh(Arc::new(EndpointTable::default()), identity));
+    let refresh_task = tokio::spawn(Arc::clone(&credentials).run_refresh(
+        Arc::new(EndpointTable::default()),
+        Arc::default(),
+        identity,
+    ));
     let (mut stream, _) = timeout(TIMEOUT, listener.accept()).await.unwrap().unwrap();
     let mut sent = Vec::new();
     timeout(TIMEOUT, stream.read_to_end(&mut sent)).await.unwrap().unwrap();

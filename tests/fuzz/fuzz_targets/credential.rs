@@ -1,15 +1,15 @@
 //! Fuzzes credential injection in every form with arbitrary request heads and bodies. No placeholder may remain in the
-//! head.
+//! head. The input is also parsed as the response of a token endpoint.
 #![no_main]
 
 use std::time::SystemTime;
 
 use http::request::Parts;
-use http::{HeaderName, HeaderValue, Request};
+use http::{HeaderName, HeaderValue, Request, StatusCode};
 use libfuzzer_sys::fuzz_target;
 use nova_engine::data::{BodyKind, CredentialForm, InjectionPoints};
 use nova_supervisor::credentials::{
-    BodyAction, Credential, CredentialFilter, CredentialLocation, Injection, find_in_head,
+    BodyAction, Credential, CredentialFilter, CredentialLocation, Injection, find_in_head, parse_token_response,
 };
 
 /// Contains no placeholder itself, so any placeholder found after injection was missed.
@@ -17,6 +17,9 @@ const TEXT: &str = "user:s3cr3t \"&=%";
 const KEYS: &str = r#"{"access_key_id": "AK", "secret_access_key": "s3cr3t"}"#;
 
 fuzz_target!(|data: &[u8]| {
+    drop(parse_token_response(StatusCode::OK, data));
+    assert!(parse_token_response(StatusCode::BAD_REQUEST, data).is_err());
+
     let Some((head, body)) = parse(data) else { return };
     for form in forms() {
         check_filter(&form, head.clone());

@@ -49,6 +49,9 @@ receivers:
     <<: *reader
     include:
       - ${env:NOVA_DEDICATED_DIR:-/var/lib/nova-dedicated}/*/own/audit.jsonl*
+    # It chooses the number and contents of its files, and each open one buffers 100 lines.
+    max_concurrent_files: 2
+    max_log_size: 256KiB
 
 exporters:
   otlp_http:

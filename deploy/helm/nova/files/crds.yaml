@@ -36,7 +36,9 @@ spec:
         description: Auto-generated derived type for CredentialSpec via `CustomResource`
         properties:
           spec:
-            description: A secret that nova adds to outbound requests, so that pods never hold it.
+            description: >-
+              A secret, token or client certificate that nova adds to outbound calls, so that
+              pods never hold it.
             properties:
               body:
                 description: "Body types in which a placeholder is replaced: `json`, `form` or `text`."
@@ -51,7 +53,7 @@ spec:
                 nullable: true
                 type: string
               form:
-                description: How the value is added to a request.
+                description: How the value is added to a request, or presented as a client certificate.
                 enum:
                 - header
                 - bearer
@@ -59,6 +61,8 @@ spec:
                 - query
                 - sigv4
                 - placeholder
+                - svid
+                - certificate
                 type: string
               header:
                 description: Header name of the `header` form, or one or more of the `placeholder` form.
@@ -86,7 +90,7 @@ spec:
                 nullable: true
                 type: string
               source:
-                description: The location of the value.
+                description: The location of the value. The `svid` form and tokens have none.
                 oneOf:
                 - required:
                   - secret
@@ -121,6 +125,65 @@ spec:
                     - path
                     type: object
                 type: object
+              spiffe_id:
+                description: The SPIFFE ID that the hosts must present instead of their DNS names.
+                nullable: true
+                type: string
+              token:
+                description: >-
+                  A short-lived token from the workload's JWT-SVID, for the `bearer` and `header`
+                  forms. Requires SPIRE.
+                properties:
+                  audience:
+                    description: The aud claim of the JWT-SVID.
+                    nullable: true
+                    type: string
+                  endpoint:
+                    description: An OAuth endpoint that exchanges the JWT-SVID for an access token.
+                    nullable: true
+                    properties:
+                      addresses:
+                        description: Private ranges that the endpoint may resolve to.
+                        items:
+                          type: string
+                        nullable: true
+                        type: array
+                      audience:
+                        description: The audience parameter.
+                        nullable: true
+                        type: string
+                      ca:
+                        description: Name of the external CA that issues the endpoint's certificate.
+                        nullable: true
+                        type: string
+                      client_id:
+                        description: The client_id parameter.
+                        nullable: true
+                        type: string
+                      grant:
+                        description: client_credentials, jwt_bearer or token_exchange.
+                        nullable: true
+                        type: string
+                      resource:
+                        description: The resource parameter.
+                        nullable: true
+                        type: string
+                      scope:
+                        description: The scope parameter.
+                        nullable: true
+                        type: string
+                      url:
+                        description: HTTPS URL, without a query.
+                        nullable: true
+                        type: string
+                      via:
+                        description: Name of a parent proxy in the supervisor's configuration.
+                        nullable: true
+                        type: string
+                    type: object
+                    x-kubernetes-preserve-unknown-fields: true
+                type: object
+                x-kubernetes-preserve-unknown-fields: true
               workloads:
                 description: >-
                   The only workloads that may use the credential. Each also needs a Policy rule
@@ -142,7 +205,6 @@ spec:
             required:
             - form
             - hosts
-            - source
             - workloads
             type: object
           status:
@@ -362,6 +424,13 @@ spec:
                       description: The endpoint, without the address and backend, which only the node knows.
                       type: object
                       x-kubernetes-preserve-unknown-fields: true
+                    identityCredentials:
+                      description: >-
+                        The endpoint's credentials that come from the workload's identity, and so have
+                        no value to wait for.
+                      items:
+                        type: string
+                      type: array
                     loopbackPorts:
                       description: The ports on which connections also reach an app that listens only on 127.0.0.1.
                       items:
@@ -500,7 +569,7 @@ spec:
                   nullable: false
                   properties:
                     additional_credentials:
-                      description: Further Credentials for the requests. All need the placeholder form.
+                      description: Further Credentials. Several injected ones need the placeholder form.
                       items:
                         type: string
                       nullable: true
@@ -514,7 +583,9 @@ spec:
                       nullable: true
                       type: boolean
                     credential:
-                      description: Name of a Credential to inject into the requests to an external host.
+                      description: >-
+                        Name of a Credential for an external host. Only a client certificate works
+                        without http.
                       nullable: true
                       type: string
                     from:
@@ -765,6 +836,10 @@ spec:
                           type: string
                         service:
                           description: Name of a Service.
+                          nullable: true
+                          type: string
+                        spiffe_id:
+                          description: The SPIFFE ID that the external host must present instead of its DNS name.
                           nullable: true
                           type: string
                         via:

@@ -134,6 +134,8 @@ async fn forwards_only_own_svid_requests() {
         svid_request(vec![selector("nova", "pod_uid:")]),
         svid_request(vec![selector("nova", "pod-service-a")]),
         svid_request(vec![selector("k8s", "pod_uid:pod-service-a")]),
+        svid_request(vec![selector("k8s", "pod-uid:pod-service-b")]),
+        svid_request(vec![selector("k8s", "ns:t")]),
         svid_request(vec![selector("unix", "uid:0")]),
         svid_request([own_selectors(), vec![selector("nova", "pod_uid:pod-service-b")]].concat()),
         svid_request(Vec::new()),
@@ -150,10 +152,13 @@ async fn forwards_only_own_svid_requests() {
         assert_eq!(error.code(), Code::PermissionDenied);
     }
 
-    let jwt_request = FetchJwtsviDsRequest { audience: vec!["vault".to_owned()], selectors: own_selectors(), pid: 0 };
-    let tokens = client.fetch_jwtsvi_ds(jwt_request).await.unwrap().into_inner();
-    assert_eq!(tokens.svids[0].token, "own token");
-    assert_eq!(fixture.spire.requests(), [OWN_SELECTOR; 2]);
+    for selectors in [own_selectors(), vec![selector("k8s", "pod-uid:pod-service-a")]] {
+        let jwt_request = FetchJwtsviDsRequest { audience: vec!["vault".to_owned()], selectors, pid: 0 };
+        let tokens = client.fetch_jwtsvi_ds(jwt_request).await.unwrap().into_inner();
+        assert_eq!(tokens.svids[0].token, "own token");
+    }
+
+    assert_eq!(fixture.spire.requests(), [OWN_SELECTOR, OWN_SELECTOR, "k8s:pod-uid:pod-service-a"]);
 }
 
 #[tokio::test]

@@ -4,8 +4,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{Condition, Time};
 use kube::CustomResource;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use serde_json::json;
 
-/// A secret that nova adds to outbound requests, so that pods never hold it.
+use crate::policy::schema::{object, text, texts};
+
+/// A secret, token or client certificate that nova adds to outbound calls, so that pods never hold it.
 #[derive(Debug, Clone, PartialEq, CustomResource, JsonSchema, Serialize, Deserialize)]
 #[kube(group = "nova.io", version = "v1alpha1", kind = "Credential", status = "CredentialStatus", category = "nova")]
 #[kube(derive = "PartialEq")]
@@ -21,17 +24,22 @@ pub struct CredentialSpec {
     /// The entry of the chart's `externalCAs` that issues the hosts' certificates. Defaults to the public roots.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ca: Option<String>,
+    /// The SPIFFE ID that the hosts must present instead of their DNS names.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub spiffe_id: Option<String>,
     /// The only workloads that may use the credential. Each also needs a Policy rule that names it.
     pub workloads: BoundWorkloads,
-    /// The location of the value.
-    pub source: CredentialSource,
+    /// The location of the value. The `svid` form and tokens have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "CredentialSource")]
+    pub source: Option<CredentialSource>,
 }
 
 /// The keys that a Credential shares with a declaration in a rules file. The rule parser validates them.
 #[derive(Debug, Clone, PartialEq, JsonSchema, Serialize, Deserialize)]
 pub struct Declaration {
-    /// How the value is added to a request.
-    #[schemars(extend("enum" = ["header", "bearer", "basic", "query", "sigv4", "placeholder"]))]
+    /// How the value is added to a request, or presented as a client certificate.
+    #[schemars(extend("enum" = ["header", "bearer", "basic", "query", "sigv4", "placeholder", "svid", "certificate"]))]
     pub form: String,
     /// Exact names of the only hosts that may receive the value.
     #[schemars(length(min = 1, max = 64))]
@@ -53,6 +61,10 @@ pub struct Declaration {
     /// AWS service of the `sigv4` form.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
+    /// A short-lived token from the workload's JWT-SVID, for the `bearer` and `header` forms. Requires SPIRE.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(schema_with = "token")]
+    pub token: Option<serde_json::Value>,
     /// The party responsible for the credential. Defaults to `admin`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
@@ -102,4 +114,28 @@ pub struct CredentialStatus {
 
 fn one_or_many(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
     schemars::json_schema!({"x-kubernetes-preserve-unknown-fields": true})
+}
+
+/// Preserves unknown fields for the parser to report. Pruning a misspelled `scope` could yield a more powerful token.
+fn token(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
+    let endpoint = json!({
+        "url": text("HTTPS URL, without a query."),
+        "grant": text("client_credentials, jwt_bearer or token_exchange."),
+        "client_id": text("The client_id parameter."),
+        "scope": text("The scope parameter."),
+        "audience": text("The audience parameter."),
+        "resource": text("The resource parameter."),
+        "ca": text("Name of the external CA that issues the endpoint's certificate."),
+        "addresses": texts("Private ranges that the endpoint may resolve to."),
+        "via": text("Name of a parent proxy in the supervisor's configuration."),
+    });
+
+    schemars::json_schema!({
+        "type": "object",
+        "x-kubernetes-preserve-unknown-fields": true,
+        "properties": {
+            "audience": text("The aud claim of the JWT-SVID."),
+            "endpoint": object("An OAuth endpoint that exchanges the JWT-SVID for an access token.", endpoint),
+        },
+    })
 }

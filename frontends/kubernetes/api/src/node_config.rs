@@ -60,6 +60,9 @@ pub struct NodePod {
     /// The endpoint, without the address and backend, which only the node knows.
     #[schemars(schema_with = "crate::any_object")]
     pub endpoint: PodSpec,
+    /// The endpoint's credentials that come from the workload's identity, and so have no value to wait for.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub identity_credentials: Vec<String>,
     /// The ports on which connections also reach an app that listens only on 127.0.0.1.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schemars(with = "Vec<i32>")]

@@ -112,7 +112,9 @@ impl RunOptions {
             None => Vec::new(),
         };
 
-        Ok(Settings::new(self.trust_domain.clone(), approvers, self.engine, external_cas)?)
+        let mut settings = Settings::new(self.trust_domain.clone(), approvers, self.engine, external_cas)?;
+        settings.uses_spire = self.spire;
+        Ok(settings)
     }
 }
 

@@ -206,8 +206,8 @@ fn print_change(verdict: &str, held: &Held) {
     }
     print_form("before:", held.before.as_deref().unwrap_or("(none)"));
     print_form("after: ", &held.after);
-    if let Some(entry) = &held.credential {
-        print_wrapped(&format!("  credential: {}", json!(entry)));
+    for (name, entry) in &held.credentials {
+        print_wrapped(&format!("  credential {name}: {}", json!(entry)));
     }
 }
 

@@ -85,7 +85,7 @@ impl SourceArgs {
     fn warnings(&self, rules: &RuleSet, table: Option<&Table>) -> Vec<Diagnostic> {
         let mut warnings: Vec<_> = ineffective_limits(&rules.rules).iter().map(IneffectiveLimit::diagnostic).collect();
         if let Some(table) = table {
-            warnings.extend(ceiling_warnings(&rules.rules, table, &self.workloads.display().to_string()));
+            warnings.extend(ceiling_warnings(rules, table, &self.workloads.display().to_string()));
         }
 
         warnings

@@ -1,14 +1,14 @@
 //! Compares a rule with a ceiling, to explain it to the rule's author. Nodes enforce the ceiling on each call.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use ipnet::IpNet;
 use nova_daemon::report::Diagnostic;
+use nova_engine::data::TokenEndpoint;
 use nova_model::host::{Host, HostKind};
 use nova_model::{Ceiling, CeilingTarget, Table};
 
-use crate::rules::{Destination, HostPattern, Rule};
+use crate::rules::{Destination, HostPattern, Rule, RuleSet};
 
 /// The part of a rule's destinations that a ceiling forbids.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,11 +29,11 @@ enum Hosts<'a> {
     Range(IpNet),
 }
 
-/// Returns warnings about the rules that a ceiling forbids entirely, and about the settings of tenants that have
-/// neither workloads nor rules. `file` is the name of the table.
-pub fn ceiling_warnings(rules: &[Arc<Rule>], table: &Table, file: &str) -> Vec<Diagnostic> {
+/// Returns warnings about the rules whose destination or token endpoint a ceiling forbids, and about the settings of
+/// tenants that have neither workloads nor rules. `file` is the name of the table.
+pub fn ceiling_warnings(set: &RuleSet, table: &Table, file: &str) -> Vec<Diagnostic> {
     let mut warnings = Vec::new();
-    for rule in rules {
+    for rule in &set.rules {
         let Some(settings) = table.tenants.get(rule.tenant.as_str()) else { continue };
         let ports = callee_ports(rule, table);
 
@@ -41,10 +41,17 @@ pub fn ceiling_warnings(rules: &[Arc<Rule>], table: &Table, file: &str) -> Vec<D
             let message = format!("the ceiling {} forbids its destination, so it grants nothing", ceiling.name);
             warnings.push(rule.diagnostic(message, "remove the rule, or change the ceiling".to_owned()));
         }
+
+        for ceiling in &settings.ceilings {
+            for name in forbidden_tokens(rule, set, ceiling) {
+                let message = format!("the ceiling {} forbids the token endpoint of credential {name}", ceiling.name);
+                warnings.push(rule.diagnostic(message, "change the endpoint or the ceiling".to_owned()));
+            }
+        }
     }
 
     let mut known: BTreeSet<_> = table.endpoints.iter().map(|row| row.endpoint.workload.tenant.as_str()).collect();
-    known.extend(rules.iter().map(|rule| rule.tenant.as_str()));
+    known.extend(set.rules.iter().map(|rule| rule.tenant.as_str()));
     for tenant in table.tenants.keys().filter(|tenant| !known.contains(tenant.as_str())) {
         warnings.push(Diagnostic {
             file: file.to_owned(),
@@ -58,6 +65,24 @@ pub fn ceiling_warnings(rules: &[Arc<Rule>], table: &Table, file: &str) -> Vec<D
     }
 
     warnings
+}
+
+/// Returns the credentials of `rule`, as declared in `set`, whose token endpoint `ceiling` forbids.
+pub fn forbidden_tokens<'a>(rule: &'a Rule, set: &RuleSet, ceiling: &Ceiling) -> impl Iterator<Item = &'a String> {
+    rule.credentials().filter(|name| {
+        let endpoint = set.credentials.get(*name).and_then(|entry| entry.token_endpoint());
+        endpoint.is_some_and(|endpoint| forbids_endpoint(ceiling, rule.tenant.as_str(), endpoint))
+    })
+}
+
+fn forbids_endpoint(ceiling: &Ceiling, caller: &str, endpoint: &TokenEndpoint) -> bool {
+    let TokenEndpoint { host, port, addresses, .. } = endpoint;
+    if !ceiling.permits(caller, host, Some(*port)) {
+        return true;
+    }
+
+    let ranges = addresses.iter().map(|range| Hosts::Range(*range).excess(caller, Some(*port), ceiling));
+    !matches!(host.kind(), HostKind::Service { .. }) && combine(ranges) == Excess::All
 }
 
 /// Returns the numbers that another tenant's workloads give to the port of `rule`.

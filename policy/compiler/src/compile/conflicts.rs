@@ -1,17 +1,27 @@
-//! Reports rules for one pod and external destination that differ in credential, upstream TLS, CA, proxy or request
-//! type, and rules that give one host name two meanings.
+//! Reports rules for one pod and external destination that differ in credential, upstream TLS, server identity, proxy
+//! or request type, and rules that give one host name two meanings.
 //!
 //! Both rules stay in force. A request that both allow gets the settings of the preferred one.
 
 use std::collections::BTreeMap;
 
+use nova_engine::condition::RuleEntry;
+use nova_engine::data::UpstreamTls;
 use nova_proto::ids::PodUid;
 
 use super::budget::Problem;
 use super::fleet::{Fleet, Replica};
 use super::groups::Group;
 use super::interner::Interner;
+use crate::rules::pattern::Pattern;
 use crate::rules::{Destination, HostPattern, Rule};
+
+/// The only setting that may differ between rules for different requests, such as a token for reading and one for
+/// writing.
+const CREDENTIAL: &str = "credential";
+/// Limits on the comparison of requests, which takes quadratic time. Beyond them, rules are assumed to overlap.
+const MAX_COMPARED_RULES: usize = 16;
+const MAX_COMPARED_PATHS: usize = 64;
 
 /// A setting on which all rules of a pair should agree.
 struct SharedSetting {
@@ -20,14 +30,21 @@ struct SharedSetting {
     value_of: fn(&Rule) -> Option<String>,
 }
 
-const SHARED_SETTINGS: [SharedSetting; 5] = [
-    SharedSetting { name: "credential", remedy: "use one credential per pair", value_of: credential },
+const SHARED_SETTINGS: [SharedSetting; 8] = [
+    SharedSetting {
+        name: CREDENTIAL,
+        remedy: "use one credential per pair, or different methods or paths",
+        value_of: credential,
+    },
+    SharedSetting { name: "client certificate", remedy: "use one certificate per pair", value_of: tcp_certificate },
     SharedSetting {
         name: "tls",
         remedy: "use one tls mode per destination",
         value_of: |rule| (!rule.entry.l4).then(|| format!("{:?}", rule.tls)),
     },
+    SharedSetting { name: "tls mode", remedy: "use one tls mode per destination", value_of: tcp_tls },
     SharedSetting { name: "ca", remedy: "use one CA per destination", value_of: ca },
+    SharedSetting { name: "spiffe_id", remedy: "use one SPIFFE ID per destination", value_of: spiffe_id },
     SharedSetting { name: "via", remedy: "use one parent proxy per destination", value_of: via },
     SharedSetting {
         name: "request type",
@@ -70,8 +87,13 @@ enum Values {
 pub(super) struct Conflicts<'a> {
     /// The values in each slot, over all rules. Pods are compared only where these differ, which is rare.
     values: Vec<Values>,
-    /// The first value and its rule, by slot and pod.
-    first: BTreeMap<(usize, &'a PodUid), (usize, &'a Rule)>,
+    /// The first values, by slot and pod.
+    earlier: BTreeMap<(usize, &'a PodUid), Vec<EarlierValue<'a>>>,
+}
+
+struct EarlierValue<'a> {
+    value: usize,
+    rule: &'a Rule,
 }
 
 impl InternedClaim {
@@ -103,7 +125,7 @@ impl<'a> Conflicts<'a> {
             let known = &mut values[claim.slot];
             *known = if known.has_other_than(claim.value) { Values::Several } else { Values::One(claim.value) };
         }
-        Self { values, first: BTreeMap::new() }
+        Self { values, earlier: BTreeMap::new() }
     }
 
     /// Adds the `claims` of `rule`, and returns their first conflict with an earlier rule for a pod of `callers`.
@@ -115,18 +137,47 @@ impl<'a> Conflicts<'a> {
         fleet: &'a Fleet,
     ) -> Option<Problem> {
         let mut conflict = None;
+        let mut overlaps = BTreeMap::new();
         for claim in claims.iter().filter(|claim| self.values[claim.slot].has_other_than(claim.value)) {
+            let capacity = if claim.setting.name == CREDENTIAL { MAX_COMPARED_RULES } else { 1 };
+
             let pods = callers.members.iter().flat_map(|member| fleet.pods(*member));
             for pod in pods.filter(|pod| callers.selects(&pod.workload)) {
-                let (value, other) = *self.first.entry((claim.slot, &pod.pod_uid)).or_insert((claim.value, rule));
-                if value != claim.value && conflict.is_none() {
-                    conflict = Some(describe(claim.setting, rule, other, pod));
+                let earlier = self.earlier.entry((claim.slot, &pod.pod_uid)).or_default();
+                let is_full = earlier.len() == capacity;
+
+                if conflict.is_none() {
+                    let mut others = earlier.iter().filter(|other| other.value != claim.value).map(|other| other.rule);
+                    let other = others.find(|other| {
+                        is_full
+                            || *overlaps
+                                .entry(&other.entry.id)
+                                .or_insert_with(|| may_overlap(&rule.entry, &other.entry))
+                    });
+                    conflict = other.map(|other| describe(claim.setting, rule, other, pod));
+                }
+
+                if !is_full {
+                    earlier.push(EarlierValue { value: claim.value, rule });
                 }
             }
         }
 
         conflict
     }
+}
+
+/// Returns whether a request may match both rules.
+fn may_overlap(left: &RuleEntry, right: &RuleEntry) -> bool {
+    let has_any_method = left.methods.contains_key("*") || right.methods.contains_key("*");
+    if !has_any_method && !left.methods.keys().any(|method| right.methods.contains_key(method)) {
+        return false;
+    }
+
+    let left = Pattern::all_of(left);
+    let right = Pattern::all_of(right);
+    left.len().max(right.len()) > MAX_COMPARED_PATHS
+        || left.iter().any(|path| right.iter().any(|other| path.overlaps(other)))
 }
 
 fn describe(setting: &SharedSetting, rule: &Rule, earlier: &Rule, pod: &Replica) -> Problem {
@@ -180,7 +231,22 @@ fn callee(rule: &Rule) -> Option<String> {
 }
 
 fn credential(rule: &Rule) -> Option<String> {
-    Some(rule.entry.credential.clone()).filter(|name| !name.is_empty())
+    Some(rule.entry.credential.clone()).filter(|name| !name.is_empty() && !rule.entry.l4)
+}
+
+/// Such a rule yields to the credentials of rules with an `http` block, so it can conflict only with its own kind.
+fn tcp_certificate(rule: &Rule) -> Option<String> {
+    rule.entry.is_tcp_certificate_rule().then(|| rule.entry.credential.clone())
+}
+
+/// Of two such rules, one gets all connections. A rule with a certificate leaves the app's own TLS to the other.
+fn tcp_tls(rule: &Rule) -> Option<String> {
+    (rule.entry.l4 && rule.entry.credential.is_empty()).then(|| format!("{:?}", rule.tls))
+}
+
+fn spiffe_id(rule: &Rule) -> Option<String> {
+    let id = rule.to.spiffe_id().map(ToString::to_string);
+    (rule.tls == UpstreamTls::Originate).then(|| id.unwrap_or_default())
 }
 
 fn ca(rule: &Rule) -> Option<String> {

@@ -207,7 +207,7 @@ fn exceeds_ceiling(fleet: &Fleet, caller: &TenantId, host: &str, port: u16) -> b
 }
 
 fn external_target(rule: &Rule) -> Option<EgressTarget> {
-    let Destination::External { host, port, udp, ca, addresses, via } = &rule.to else { return None };
+    let Destination::External { host, port, udp, ca, spiffe_id, addresses, via } = &rule.to else { return None };
     Some(EgressTarget::External {
         host: match host {
             HostPattern::Exact(host) => host.to_string(),
@@ -216,6 +216,7 @@ fn external_target(rule: &Rule) -> Option<EgressTarget> {
         port: *port,
         tls: rule.tls,
         ca: ca.clone(),
+        spiffe_id: spiffe_id.clone(),
         addresses: addresses.clone(),
         intercept: rule.intercept,
         sni_optional: rule.sni_optional,

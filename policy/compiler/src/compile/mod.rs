@@ -25,7 +25,7 @@ mod resolve;
 mod samples;
 
 pub use affected::AffectedNodes;
-pub use ceiling::{Excess, ceiling_warnings, excess};
+pub use ceiling::{Excess, ceiling_warnings, excess, forbidden_tokens};
 pub use samples::{sample_vectors, test_vectors};
 
 pub use crate::rules::SourceText;

@@ -27,6 +27,7 @@ pub(super) struct PreparedRule {
     pub(super) grants_ingress: bool,
     pub(super) has_audit: bool,
     pub(super) has_external_caller: bool,
+    pub(super) has_server_id: bool,
     pub(super) charge: Charge,
     pub(super) claims: Box<[InternedClaim]>,
 }
@@ -75,6 +76,7 @@ impl PreparedRules {
             grants_ingress: !matches!(rule.peer_tenant, Some(PeerTenant::Callee(_))),
             has_audit: rule.entry.audit,
             has_external_caller: matches!(rule.from, Source::External { .. }),
+            has_server_id: rule.to.spiffe_id().is_some(),
             charge: Charge::new(rule, &mut self.accounts),
             claims: InternedClaim::all_of(rule, &mut self.slots),
         }

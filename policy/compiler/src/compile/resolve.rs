@@ -6,12 +6,12 @@ use std::sync::Arc;
 use nova_daemon::report::Diagnostic;
 use nova_proto::ids::TenantId;
 
-use super::budget::Budget;
+use super::budget::{Budget, Problem};
 use super::conflicts::Conflicts;
 use super::fleet::Fleet;
 use super::groups::{Groups, Mismatch};
 use super::prepare::{PreparedRule, PreparedRules};
-use crate::rules::{PeerPattern, PortPattern, Rule, Source, is_foreign_uri};
+use crate::rules::{Destination, PeerPattern, PortPattern, Rule, Source, is_foreign_uri};
 
 /// A rule with the groups that it connects. A group is `None` if that side is not a workload.
 #[derive(Clone, Copy)]
@@ -74,6 +74,13 @@ impl Resolution {
                 resolution.report(rule, message, remedy);
             }
 
+            // The rule stays, and its handshakes fail. Without it, a wildcard could forward the app's plaintext.
+            if prepared.has_server_id
+                && let Err((message, remedy)) = check_server_id(rule, &fleet.trust_domain)
+            {
+                resolution.report(rule, message, remedy);
+            }
+
             let result = budget.charge_evaluation(rule, charge);
             let is_disabled = result.is_err();
 
@@ -129,4 +136,21 @@ impl Resolution {
     fn report(&mut self, rule: &Arc<Rule>, message: String, remedy: impl Into<String>) {
         self.problems.push((Arc::clone(rule), rule.diagnostic(message, remedy.into())));
     }
+}
+
+/// Checks that the CA which verifies the server of `rule` may issue its `spiffe_id`.
+fn check_server_id(rule: &Rule, trust_domain: &str) -> Result<(), Problem> {
+    let Destination::External { ca, spiffe_id: Some(id), .. } = &rule.to else { return Ok(()) };
+    let is_local = id.trust_domain() == trust_domain;
+
+    if is_local && ca.is_some() {
+        let message = format!("an external CA cannot issue identities in the local trust domain {trust_domain}");
+        return Err((message, "remove ca, so that the node's own trust bundle verifies the server"));
+    }
+    if !is_local && ca.is_none() {
+        let message = format!("{id} is outside the local trust domain {trust_domain}");
+        return Err((message, "set ca to the external CA of its trust domain"));
+    }
+
+    Ok(())
 }

@@ -26,6 +26,7 @@ const DESTINATIONS: &[&str] = &[
     "external: h.example.com, port: 443",
     "external: h.example.com, port: 443, via: proxy",
     "external: h.example.com, port: 443, ca: partner",
+    "external: h.example.com, port: 443, ca: partner, spiffe_id: spiffe://partner/a",
 ];
 const CONDITIONS: &[&str] = &[
     "",
@@ -34,6 +35,7 @@ const CONDITIONS: &[&str] = &[
     "http: {methods: [GET, POST], paths: ['/**']}",
     "http: {methods: [GET], paths: ['/b']}, audit: true",
     "http: {methods: [GET], paths: ['/a']}, credential: key",
+    "credential: key",
 ];
 const HEADERS: &[&str] = &[
     "",
@@ -41,6 +43,9 @@ const HEADERS: &[&str] = &[
     "syntax: [error",
     "credentials: [{name: key, tenant: t, form: bearer, owner: o, hosts: [h.example.com]}]",
     "credentials: [{name: key, tenant: t, form: bearer, owner: p, hosts: [h.example.com]}]",
+    "credentials: [{name: key, tenant: t, form: svid, owner: o, hosts: [h.example.com]}]",
+    "credentials: [{name: key, tenant: t, form: bearer, owner: o, hosts: [h.example.com], \
+     token: {audience: a, endpoint: {url: 'https://auth.test', grant: jwt_bearer, ca: partner}}}]",
     "external_cas: [{name: partner, pem_file: ca.pem}]",
     "revoked_profiles: [aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa]",
 ];

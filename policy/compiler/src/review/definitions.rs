@@ -4,7 +4,7 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use nova_engine::data::CredentialEntry;
+use nova_engine::data::{CredentialEntry, TokenEndpoint, TokenSource};
 
 use super::grant::Grant;
 use super::held::{Accepted, Held};
@@ -55,7 +55,23 @@ pub(super) fn step(
     }
 
     held.extend(revert_shared_cas(approved, &previous));
+    for change in &mut held {
+        if let Some(ca) = missing_token_ca(change, approved, proposal) {
+            change.waits_for = Some(ca.to_string());
+        }
+    }
+
     held
+}
+
+/// Returns the CA that the token endpoint of a held credential needs, unless it is in force. Approving the credential
+/// first would revoke its rules.
+fn missing_token_ca(held: &Held, approved: &BTreeMap<ObjectId, Declaration>, proposal: &Proposal) -> Option<ObjectId> {
+    let Ok(ObjectId::Credential(name)) = held.object.parse() else { return None };
+    let ca = proposal.rules.credentials.get(&name)?.token_ca()?;
+
+    let id = ObjectId::ExternalCa(ca.clone());
+    (!approved.contains_key(&id)).then_some(id)
 }
 
 /// Returns the definitions of `previous` that have been removed or changed without an approval.
@@ -106,16 +122,53 @@ fn revert_shared_cas(
 }
 
 fn credential_risk(before: &CredentialEntry, after: &CredentialEntry) -> Option<Risk> {
-    let CredentialEntry { form, hosts, owner, tenant } = after;
-    let changes = [
+    let CredentialEntry { form, hosts, owner, tenant, token } = after;
+    let mut changes = changed_keys([
         ("form", *form != before.form),
         ("hosts", hosts.iter().any(|host| !before.hosts.contains(host))),
         ("owner", *owner != before.owner),
         ("tenant", *tenant != before.tenant),
-    ];
+        ("token", token.is_some() != before.token.is_some()),
+    ]);
+    if let (Some(before), Some(after)) = (&before.token, token) {
+        changes.extend(token_changes(before, after));
+    }
 
-    let changes = join(changes.into_iter().filter_map(|(key, is_changed)| is_changed.then_some(key)));
+    let changes = join(changes);
     (!changes.is_empty()).then(|| Risk::new(RiskKind::CredentialDefinition, format!("changes {changes}")))
+}
+
+fn token_changes(before: &TokenSource, after: &TokenSource) -> Vec<&'static str> {
+    let TokenSource { audience, endpoint } = after;
+    let mut changes = changed_keys([
+        ("token.audience", *audience != before.audience),
+        ("token.endpoint", endpoint.is_some() != before.endpoint.is_some()),
+    ]);
+    if let (Some(before), Some(after)) = (&before.endpoint, endpoint) {
+        changes.extend(endpoint_changes(before, after));
+    }
+
+    changes
+}
+
+/// Only the server knows what a parameter means, so even a shorter or absent `scope` may grant more.
+fn endpoint_changes(before: &TokenEndpoint, after: &TokenEndpoint) -> Vec<&'static str> {
+    let TokenEndpoint { host, port, path, grant, client_id, scope, audience, resource, ca, via, addresses } = after;
+    changed_keys([
+        ("token.endpoint.url", *host != before.host || *port != before.port || *path != before.path),
+        ("token.endpoint.grant", *grant != before.grant),
+        ("token.endpoint.client_id", *client_id != before.client_id),
+        ("token.endpoint.scope", *scope != before.scope),
+        ("token.endpoint.audience", *audience != before.audience),
+        ("token.endpoint.resource", *resource != before.resource),
+        ("token.endpoint.ca", *ca != before.ca),
+        ("token.endpoint.addresses", *addresses != before.addresses),
+        ("token.endpoint.via", *via != before.via),
+    ])
+}
+
+fn changed_keys<const N: usize>(keys: [(&'static str, bool); N]) -> Vec<&'static str> {
+    keys.into_iter().filter_map(|(key, is_changed)| is_changed.then_some(key)).collect()
 }
 
 fn ca_risk(before: Option<&ExternalCa>, after: &ExternalCa) -> Option<Risk> {

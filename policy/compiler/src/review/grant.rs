@@ -6,9 +6,9 @@ use nova_engine::condition::RuleEntry;
 use nova_engine::data::UpstreamTls;
 use nova_engine::input::FilteredContent;
 
-use super::pattern::Pattern;
 use super::risk::{Risk, RiskKind};
 use super::scope::{self, CallerHash};
+use crate::rules::pattern::Pattern;
 use crate::rules::{self, Declaration, Destination, ObjectId, Rule, RuleSet};
 
 /// A valid rule with its source. It is stored and compared as that source.
@@ -90,6 +90,7 @@ impl Grant {
     pub(super) fn vouches_for(&self, other: &Self) -> bool {
         let has_settings = other.has_references
             || other.tls_mode() != self.tls_mode()
+            || other.rule.to.spiffe_id().is_some()
             || !other.rule.to.addresses().is_empty()
             || matches!(other.rule.to, Destination::External { via: Some(_), .. });
         let is_wider_host = self.rule.to.specificity() < other.rule.to.specificity();
@@ -195,6 +196,12 @@ impl Grant {
             }
             if !is_app_choice || ca.is_some() {
                 compare(RiskKind::CaChanged, "ca", or_none(old_ca.as_ref()), or_none(ca.as_ref()));
+            }
+
+            let id = self.rule.to.spiffe_id().map(ToString::to_string);
+            let old_id = other.rule.to.spiffe_id().map(ToString::to_string);
+            if !is_app_choice || id.is_some() {
+                compare(RiskKind::TlsChanged, "spiffe_id", or_none(old_id.as_ref()), or_none(id.as_ref()));
             }
 
             if self.rule.sni_optional && !other.rule.sni_optional {

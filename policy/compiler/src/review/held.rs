@@ -3,7 +3,7 @@
 //! The payload is rebuilt from the held change and never taken from the approval, whose other fields only serve to find
 //! it and to explain a mismatch.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use nova_bundle::detached::{self, DetachedSignature};
@@ -29,9 +29,9 @@ pub struct Held {
     pub before: Option<String>,
     /// The proposed form.
     pub after: String,
-    /// The definition of the credential that the proposed rule sends.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub credential: Option<CredentialEntry>,
+    /// The definitions of the credentials that the proposed rule sends, by name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub credentials: BTreeMap<String, CredentialEntry>,
     /// The reasons why the change needs approval. Empty if it only waits for another object.
     pub risks: Vec<Risk>,
     /// The credential or CA that must be in force first.
@@ -112,7 +112,7 @@ impl Held {
         let object = object.to_string();
         let nonce = String::new();
         let risks = risks.into_iter().collect();
-        Self { object, nonce, before, after, credential: None, risks, waits_for: None, refused: None }
+        Self { object, nonce, before, after, credentials: BTreeMap::new(), risks, waits_for: None, refused: None }
     }
 
     /// Signs an approval of exactly this change.
@@ -160,9 +160,9 @@ impl Held {
     }
 
     fn sha256(&self) -> String {
-        let Self { object, nonce, before, after, credential, risks, waits_for: _, refused: _ } = self;
+        let Self { object, nonce, before, after, credentials, risks, waits_for: _, refused: _ } = self;
         // Serializing strings cannot fail.
-        sha256(&serde_json::to_vec(&(object, nonce, before, after, credential, risks)).unwrap_or_default())
+        sha256(&serde_json::to_vec(&(object, nonce, before, after, credentials, risks)).unwrap_or_default())
     }
 }
 

@@ -122,7 +122,7 @@ fn shares_request(left: &Grant, right: &Grant) -> bool {
 /// Ignores the request target `*`, which `/**` excludes only by accident.
 fn allows_all_of(own: &Grant, other: &Grant) -> bool {
     own.covers_messages(other)
-        && own.rule.entry.refuses.keys().all(|content| other.rule.entry.refuses(*content))
+        && own.rule.entry.request_filters().all(|content| other.rule.entry.refuses(content))
         && other.methods().all(|method| own.has_method(method))
         && other.paths.iter().all(|path| path.is_asterisk() || own.covers_path(path))
 }

@@ -19,7 +19,6 @@ mod delta;
 mod grant;
 mod held;
 mod limits;
-mod pattern;
 mod pinning;
 mod ports;
 mod precedence;

@@ -4,11 +4,12 @@
 //! and the connection settings of requests that another rule also allows.
 
 use nova_engine::data::AppCredentials;
+use nova_engine::input::FilteredContent;
 
 use super::grant::Grant;
-use super::pattern::Pattern;
 use super::risk::{Risk, RiskKind};
 use super::scope;
+use crate::rules::pattern::Pattern;
 
 /// Returns the settings that would make it risky for `next` to win a request that `previous` won.
 pub(super) fn differences(next: &Grant, previous: &Grant) -> Vec<Risk> {
@@ -34,16 +35,20 @@ pub(super) fn takes_over(next: &Grant, previous: &Grant, mut earlier: Vec<&Grant
     earlier.retain(|other| scope::covers_shared(&other.rule, &next.rule, &previous.rule));
     earlier.retain(|other| other.covers_messages(next) || other.covers_messages(previous));
 
-    let is_refused = |content: &_| next.rule.entry.refuses(*content) || previous.rule.entry.refuses(*content);
-    earlier.retain(|other| other.rule.entry.refuses.keys().all(is_refused));
+    let is_refused = |content| next.rule.entry.refuses(content) || previous.rule.entry.refuses(content);
+    earlier.retain(|other| other.rule.entry.request_filters().all(is_refused));
 
     // A request that matches no rule uses the settings of the first audit-mode rule.
     if next.audits() && previous.audits() && !earlier.iter().any(|other| other.audits()) {
         return true;
     }
 
-    // Only a rule that also admits the special requests of both can stand between them.
     let is_opaque = next.rule.entry.l4 && previous.rule.entry.l4;
+    if is_opaque && !is_refused(FilteredContent::AppTls) {
+        earlier.retain(|other| !other.rule.entry.is_tcp_certificate_rule());
+    }
+
+    // Only a rule that also admits the special requests of both can stand between them.
     let shared = || next.options().into_iter().zip(previous.options()).map(|(left, right)| left.2 && right.2);
     earlier.retain(|other| {
         (other.rule.entry.l4 || !is_opaque) && shared().zip(other.options()).all(|(shared, own)| own.2 || !shared)

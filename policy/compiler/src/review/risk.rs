@@ -54,7 +54,7 @@ pub enum RiskKind {
     PortChanged,
     /// A CA's certificates or a destination's CA changed.
     CaChanged,
-    /// The TLS mode for a destination changed.
+    /// The TLS mode or the SPIFFE ID of a destination changed.
     TlsChanged,
     /// The parent proxy for a destination changed.
     RouteChanged,

@@ -483,11 +483,14 @@ impl<'a> Transition<'a> {
 
         let before = self.previous_form(index).map(|previous| self.grant(previous).declaration.source.clone());
         let mut held = Held::new(&grant.id, before, grant.declaration.source.clone(), risks);
-        let name = &grant.rule.entry.credential;
-        held.credential = proposal.rules.credentials.get(name).or(definitions.credentials.get(name)).cloned();
+        for name in grant.rule.credentials() {
+            if let Some(entry) = proposal.rules.credentials.get(name).or(definitions.credentials.get(name)) {
+                held.credentials.insert(name.clone(), entry.clone());
+            }
+        }
 
         if !grant.is_permitted_by(definitions) {
-            held.waits_for = Some(join(grant.rule.references()));
+            held.waits_for = Some(join(proposal.rules.dependencies(&grant.rule)));
         }
 
         held

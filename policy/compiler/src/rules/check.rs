@@ -6,8 +6,8 @@ use ipnet::IpNet;
 use nova_daemon::report::DiagnosticCode;
 use nova_engine::condition;
 use nova_engine::condition::DestinationKind;
-use nova_engine::data::{CredentialForm, UpstreamTls};
-use nova_model::yaml::Reader;
+use nova_engine::data::{CredentialEntry, CredentialForm, UpstreamTls};
+use nova_model::yaml::{Position, Reader};
 
 use super::{Destination, ExternalCa, HostPattern, PortPattern, Rule, RuleSet, Source, UriPattern};
 
@@ -62,14 +62,31 @@ pub(super) fn rule(reader: &mut Reader<'_>, rule: &Rule, lab: bool) {
         reader.fail(rule.position, "MCP tools need an exact host and port", "name the server instead of a wildcard");
     }
 
+    if rule.to.spiffe_id().is_some() && rule.tls != UpstreamTls::Originate {
+        let message = "spiffe_id is verified only in TLS that the supervisor originates";
+        reader.fail(rule.position, message, "use tls: originate or tls: intercept");
+    }
+    if rule.sni_optional && rule.entry.is_tcp_certificate_rule() {
+        let remedy = "remove it: the app sends plaintext";
+        reader.fail(rule.position, "sni does not apply to a rule with a client certificate", remedy);
+    }
+
     match &rule.to {
-        Destination::Cidr { cidr, .. } | Destination::Icmp { cidr } => check_range(reader, rule, cidr, lab),
+        Destination::Cidr { cidr, .. } | Destination::Icmp { cidr } => check_range(reader, rule.position, cidr, lab),
         Destination::External { addresses, .. } => {
             for cidr in addresses {
-                check_range(reader, rule, cidr, lab);
+                check_range(reader, rule.position, cidr, lab);
             }
         }
         _ => {}
+    }
+}
+
+/// Reports the errors in a credential that do not depend on other objects.
+pub(super) fn credential(reader: &mut Reader<'_>, entry: &CredentialEntry, position: Position, lab: bool) {
+    let Some(endpoint) = entry.token_endpoint() else { return };
+    for range in &endpoint.addresses {
+        check_range(reader, position, range, lab);
     }
 }
 
@@ -79,19 +96,22 @@ pub(super) fn references(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet) {
         check_ca_exists(reader, rule, ca, &set.external_cas);
     }
 
-    if let Destination::External { ca: Some(ca), .. } = &rule.to {
+    if let Destination::External { ca: Some(ca), spiffe_id, .. } = &rule.to {
         check_ca_exists(reader, rule, ca, &set.external_cas);
-        if set.external_cas.iter().any(|candidate| candidate.name == *ca && candidate.certificates.is_empty()) {
-            let remedy = "name a CA with certificates: a federated trust domain authenticates SPIFFE IDs, not hosts";
+        let is_federated = set.external_cas.iter().any(|known| known.name == *ca && known.certificates.is_empty());
+        if is_federated && spiffe_id.is_none() {
+            let remedy = "add spiffe_id, or name a CA with certificates: a federated trust domain authenticates only \
+                          SPIFFE IDs";
             reader.fail(rule.position, format!("{ca:?} cannot authenticate a host"), remedy);
         }
     }
 
     for name in rule.credentials() {
         check_credential(reader, rule, name, set);
+        check_token_ca(reader, rule, name, set);
     }
     if !rule.additional_credentials.is_empty() {
-        check_placeholders(reader, rule, set);
+        check_combination(reader, rule, set);
     }
 }
 
@@ -112,25 +132,25 @@ fn check_ca_exists(reader: &mut Reader<'_>, rule: &Rule, ca: &str, cas: &[Extern
     }
 }
 
-fn check_range(reader: &mut Reader<'_>, rule: &Rule, cidr: &IpNet, lab: bool) {
+fn check_range(reader: &mut Reader<'_>, position: Position, cidr: &IpNet, lab: bool) {
     let effective = embedded_ipv4(cidr).unwrap_or(*cidr);
     let overlaps =
         |text: &str| text.parse::<IpNet>().is_ok_and(|net| net.contains(&effective) || effective.contains(&net));
     for (net, description) in FORBIDDEN_RANGES {
         if overlaps(net) {
             let remedy = "list smaller ranges that exclude it";
-            reader.fail(rule.position, format!("destination {cidr} overlaps {net} ({description})"), remedy);
+            reader.fail(position, format!("destination {cidr} overlaps {net} ({description})"), remedy);
         }
     }
 
     for (net, _) in IPV4_EMBEDDING_RANGES.into_iter().filter(|(net, _)| effective == *cidr && overlaps(net)) {
         let message = format!("destination {cidr} contains {net}, whose addresses reach any IPv4 address");
-        reader.fail(rule.position, message, "list smaller ranges that exclude it");
+        reader.fail(position, message, "list smaller ranges that exclude it");
     }
 
     if !lab && LOOPBACK.into_iter().any(overlaps) {
         let remedy = "exclude loopback (it is only allowed with --lab)";
-        reader.fail(rule.position, format!("destination {cidr} overlaps loopback"), remedy);
+        reader.fail(position, format!("destination {cidr} overlaps loopback"), remedy);
     }
 }
 
@@ -149,11 +169,24 @@ fn embedded_ipv4(cidr: &IpNet) -> Option<IpNet> {
     Some(IpNet::V4(ipnet::Ipv4Net::new(bits.into(), length).ok()?.trunc()))
 }
 
+/// Checks that the rule has at most one client certificate, and that its other credentials can share it.
+fn check_combination(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet) {
+    let declared = rule.credentials().filter_map(|name| set.credentials.get_key_value(name));
+    let (certificates, injected): (Vec<_>, Vec<_>) = declared.partition(|(_, it)| it.form.is_client_certificate());
+
+    if let [(first, _), (second, _), ..] = certificates[..] {
+        let message = format!("{first:?} and {second:?} are both client certificates");
+        reader.fail(rule.position, message, "remove one: a connection presents only one certificate");
+    }
+    if injected.len() > 1 {
+        check_placeholders(reader, rule, &injected);
+    }
+}
+
 /// Checks that a request can select among the rule's credentials, which it does by the placeholders in its head.
-fn check_placeholders(reader: &mut Reader<'_>, rule: &Rule, set: &RuleSet) {
+fn check_placeholders(reader: &mut Reader<'_>, rule: &Rule, injected: &[(&String, &CredentialEntry)]) {
     let mut seen = BTreeSet::new();
-    for name in rule.credentials() {
-        let Some(entry) = set.credentials.get(name) else { continue };
+    for (name, entry) in injected {
         let placeholder = entry.form.placeholder(name);
 
         if !matches!(&entry.form, CredentialForm::Placeholder(points) if points.body.is_empty()) {
@@ -193,11 +226,33 @@ fn check_credential(reader: &mut Reader<'_>, rule: &Rule, name: &str, set: &Rule
         _ => reader.fail(rule.position, "a credential can only be sent to an external host", "remove it"),
     }
 
-    if rule.entry.l4 {
+    let is_injected = declared.is_some_and(|entry| !entry.form.is_client_certificate());
+    if rule.entry.l4 && is_injected {
         let remedy = "add http with methods and paths";
         reader.fail(rule.position, "a credential requires an http block, because it is injected into requests", remedy);
+    } else if rule.entry.l4 && rule.tls != UpstreamTls::Originate {
+        let message = "a client certificate is presented only in TLS that the supervisor originates";
+        reader.fail(rule.position, message, "remove tls, and let the app send plaintext");
     } else if rule.tls != UpstreamTls::Originate {
         let remedy = "use tls: originate on the server's HTTPS port, which is usually 443";
         reader.fail(rule.position, "a credential must not be sent in plaintext", remedy);
+    }
+}
+
+/// Checks the CA of a credential's token endpoint. The rule depends on it as on its own CA.
+fn check_token_ca(reader: &mut Reader<'_>, rule: &Rule, name: &str, set: &RuleSet) {
+    let Some(ca) = set.credentials.get(name).and_then(CredentialEntry::token_ca) else { return };
+
+    match set.external_cas.iter().find(|candidate| candidate.name == *ca) {
+        None => {
+            let message = format!("unknown external CA {ca:?} in the token endpoint of credential {name:?}");
+            reader.fail_with(DiagnosticCode::UnknownCa, rule.position, message, "add it under external_cas");
+        }
+        Some(found) if found.certificates.is_empty() => {
+            let message = format!("{ca:?} cannot authenticate the token endpoint of credential {name:?}");
+            let remedy = "name a CA with certificates: a federated trust domain authenticates only SPIFFE IDs";
+            reader.fail(rule.position, message, remedy);
+        }
+        Some(_) => {}
     }
 }

@@ -2,19 +2,33 @@
 //! Secret values never appear in a rules file.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use nova_engine::data::{BodyKind, CredentialEntry, CredentialForm, InjectionPoints};
 use nova_model::yaml::{Map, Node, Reader, Value};
 use nova_proto::ids::TenantId;
 
 use super::names::{HostPatternError, parse_host_pattern, read_name};
-use super::{HostPattern, tenants};
+use super::{HostPattern, tenants, token};
 
 /// Valid keys of a credential.
-pub(super) const KEYS: [&str; 11] =
-    ["name", "tenant", "form", "header", "parameter", "body", "placeholder", "region", "service", "hosts", "owner"];
+pub(super) const KEYS: [&str; 12] = [
+    "name",
+    "tenant",
+    "form",
+    "header",
+    "parameter",
+    "body",
+    "placeholder",
+    "region",
+    "service",
+    "token",
+    "hosts",
+    "owner",
+];
 /// Valid values of `form`.
-pub(super) const FORMS: [&str; 6] = ["header", "bearer", "basic", "query", "sigv4", "placeholder"];
+pub(super) const FORMS: [&str; 8] =
+    ["header", "bearer", "basic", "query", "sigv4", "placeholder", "svid", "certificate"];
 const MAX_HOSTS: usize = 64;
 const MAX_ADDITIONAL: usize = 15;
 const MAX_INJECTION_POINTS: usize = 32;
@@ -51,7 +65,12 @@ pub(super) fn read_credential(
         (None, Some(tenant)) => Some(tenant.clone()),
         _ => reader.require(&map, "tenant", "payments").and_then(|node| tenants::read(reader, node)),
     };
-    Some((name?, CredentialEntry { tenant: tenant?.to_string(), form: form?, hosts: hosts?, owner: owner? }))
+    let token = match map.get("token") {
+        Some(node) => Some(Arc::new(token::read(reader, node)?)),
+        None => None,
+    };
+
+    Some((name?, CredentialEntry { tenant: tenant?.to_string(), form: form?, hosts: hosts?, owner: owner?, token }))
 }
 
 /// Reads the `additional_credentials` of a rule.
@@ -75,14 +94,15 @@ fn read_form(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<CredentialForm> {
     let choices = FORMS.map(|form| (form, form));
     let form = reader.choice(node, "form", &choices)?;
     let allowed_keys: &[&str] = match form {
-        "header" => &["header"],
+        "header" => &["header", "token"],
+        "bearer" => &["token"],
         "query" => &["parameter"],
         "sigv4" => &["region", "service"],
         "placeholder" => &["header", "parameter", "body", "placeholder"],
         _ => &[],
     };
 
-    for key in ["header", "parameter", "body", "placeholder", "region", "service"] {
+    for key in ["header", "parameter", "body", "placeholder", "region", "service", "token"] {
         if let Some(node) = map.get(key)
             && !allowed_keys.contains(&key)
         {
@@ -107,6 +127,8 @@ fn read_form(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<CredentialForm> {
             service: read_word("service", "s3", parse_word)?,
         },
         "bearer" => CredentialForm::Bearer,
+        "svid" => CredentialForm::Svid,
+        "certificate" => CredentialForm::Certificate,
         _ => CredentialForm::Basic,
     })
 }

@@ -2,18 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ipnet::IpNet;
 use nova_daemon::report::DiagnosticCode;
 use nova_model::host::{HOST_SERVICE_SUFFIX, Host};
 use nova_model::is_plain_name;
 use nova_model::yaml::{Map, Node, Reader};
-use nova_proto::ids::PortName;
+use nova_proto::ids::{PortName, SpiffeId};
 
 use super::names::{parse_alias, parse_host_pattern, read_ca_name, read_name};
 use super::source::{is_any, read_selector, read_workload_id};
 use super::{Destination, HostPattern, MAX_ALIASES, MAX_PORT_NUMBERS, PortPattern};
 
 /// Valid keys of `to`.
-pub(super) const KEYS: [&str; 13] = [
+pub(super) const KEYS: [&str; 14] = [
     "workload",
     "labels",
     "tenant",
@@ -25,6 +26,7 @@ pub(super) const KEYS: [&str; 13] = [
     "port_numbers",
     "aliases",
     "ca",
+    "spiffe_id",
     "addresses",
     "via",
 ];
@@ -36,9 +38,16 @@ enum Transport {
     Icmp,
 }
 
+/// The keys that `to` shares with a token endpoint.
+pub(super) struct DialSettings {
+    pub(super) ca: Option<String>,
+    pub(super) addresses: Vec<IpNet>,
+    pub(super) via: Option<String>,
+}
+
 pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Destination> {
     let map = reader.map(node, "to", &KEYS)?;
-    for key in ["ca", "addresses", "via"] {
+    for key in ["ca", "spiffe_id", "addresses", "via"] {
         if let Some(node) = map.get(key)
             && map.get("external").is_none()
         {
@@ -132,7 +141,7 @@ fn read_host_pattern(reader: &mut Reader<'_>, map: &Map<'_>, node: &Node) -> Opt
         return reader.parse_with(node, "external", remedy, parse_host_pattern);
     }
 
-    for key in ["ca", "addresses"] {
+    for key in ["ca", "spiffe_id", "addresses"] {
         if let Some(node) = map.get(key) {
             reader.fail(node.position, format!("{key} does not apply to any public host"), "name the host");
         }
@@ -156,9 +165,20 @@ fn read_external(reader: &mut Reader<'_>, map: &Map<'_>, host: Option<HostPatter
     };
 
     if udp {
-        reject_for_udp(reader, map, &["ca", "via"])?;
+        reject_for_udp(reader, map, &["ca", "spiffe_id", "via"])?;
     }
 
+    let remedy = "use the server's exact ID, such as spiffe://partner.example/api";
+    let spiffe_id = match map.get("spiffe_id") {
+        Some(node) => Some(reader.parse_with(node, "spiffe_id", remedy, |text| SpiffeId::new(text))?),
+        None => None,
+    };
+
+    let DialSettings { ca, addresses, via } = read_dial_settings(reader, map)?;
+    Some(Destination::External { host: host?, port: port?, udp, ca, spiffe_id, addresses, via })
+}
+
+pub(super) fn read_dial_settings(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<DialSettings> {
     let ca = match map.get("ca") {
         Some(node) => Some(read_ca_name(reader, node)?),
         None => None,
@@ -171,7 +191,7 @@ fn read_external(reader: &mut Reader<'_>, map: &Map<'_>, host: Option<HostPatter
 
     let addresses = map.get("addresses").map_or(&[][..], |list| reader.list(list, "addresses", 64));
     let addresses = addresses.iter().filter_map(|node| reader.network(node)).collect();
-    Some(Destination::External { host: host?, port: port?, udp, ca, addresses, via })
+    Some(DialSettings { ca, addresses, via })
 }
 
 fn read_cidr(reader: &mut Reader<'_>, map: &Map<'_>, node: &Node) -> Option<Destination> {

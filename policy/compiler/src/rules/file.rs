@@ -98,9 +98,12 @@ impl<'a> Collector<'a> {
 
     fn add_credentials(&mut self, file: &mut OpenFile, sections: &Sections<'_>) {
         let file_tenant = tenants::sole_tenant(sections.rules);
+        let lab = self.lab;
         for node in sections.credentials {
             self.admit(file, scalar(node, "name").map(ObjectId::Credential), node, |reader| {
                 let (name, entry) = credentials::read_credential(reader, node, file_tenant.as_ref())?;
+                check::credential(reader, &entry, node.position, lab);
+
                 let mut source = to_json(node);
                 source["tenant"] = entry.tenant.as_str().into();
                 Some((json!({ "credentials": [source], "rules": [] }), Object::Credential(name, entry)))

@@ -11,10 +11,12 @@ mod file;
 mod matching;
 mod names;
 mod parse;
+pub(crate) mod pattern;
 mod proposal;
 mod requests;
 mod source;
 mod tenants;
+mod token;
 
 pub(crate) use cache::RuleCache;
 pub(crate) use check::is_foreign_uri;
@@ -86,7 +88,7 @@ pub struct Rule {
     pub intercept: bool,
     /// Whether a ClientHello without SNI is accepted.
     pub sni_optional: bool,
-    /// Placeholder credentials that requests may use besides `entry.credential`, sorted.
+    /// Credentials that requests may use besides `entry.credential`, sorted.
     pub additional_credentials: Vec<String>,
     /// Treatment of the credentials that the app itself sends.
     pub app_credentials: AppCredentials,
@@ -116,8 +118,9 @@ impl Rule {
     /// Returns the key that orders the rules which allow one call. File order breaks ties.
     pub(crate) fn preference(&self) -> Preference {
         let lacks_credential = self.entry.credential.is_empty();
+        let is_tcp_certificate_rule = self.entry.is_tcp_certificate_rule();
         let lacks_addresses = self.to.addresses().is_empty();
-        Preference { lacks_credential, lacks_addresses, host: Reverse(self.to.specificity()) }
+        Preference { lacks_credential, is_tcp_certificate_rule, lacks_addresses, host: Reverse(self.to.specificity()) }
     }
 
     /// Returns the host names of the workload in `to`, apart from `NAME.TENANT.nova`.
@@ -143,6 +146,8 @@ impl Rule {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Preference {
     lacks_credential: bool,
+    /// Such a rule matches every request, and must not take an injected credential from those of another rule.
+    is_tcp_certificate_rule: bool,
     lacks_addresses: bool,
     host: Reverse<Specificity>,
 }
@@ -216,6 +221,8 @@ pub enum Destination {
         udp: bool,
         /// External CA that must have issued the server's certificate.
         ca: Option<String>,
+        /// The SPIFFE ID that the server must present instead of its DNS name.
+        spiffe_id: Option<SpiffeId>,
         /// Private ranges that the name may resolve to.
         addresses: Vec<IpNet>,
         /// Parent proxy to connect through, by its name in the supervisor's configuration.
@@ -254,6 +261,11 @@ impl Destination {
     /// Returns the private ranges that an external host may resolve to.
     pub(crate) fn addresses(&self) -> &[IpNet] {
         if let Self::External { addresses, .. } = self { addresses } else { &[] }
+    }
+
+    /// Returns the SPIFFE ID by which an external host is verified.
+    pub(crate) fn spiffe_id(&self) -> Option<&SpiffeId> {
+        if let Self::External { spiffe_id, .. } = self { spiffe_id.as_ref() } else { None }
     }
 
     pub(crate) fn specificity(&self) -> Specificity {

@@ -85,6 +85,11 @@ pub(super) fn read_rule(reader: &mut Reader<'_>, node: &Node, file: &Arc<str>) -
         entry.refuses.insert(FilteredContent::GetBody, true);
     }
 
+    // Without an `http` block, the only valid credential is a client certificate.
+    if entry.l4 && !entry.credential.is_empty() {
+        entry.refuses.insert(FilteredContent::AppTls, true);
+    }
+
     let port_numbers = map.get("to").and_then(|node| destination::read_port_numbers(reader, node, &to));
     let aliases = map.get("to").and_then(|node| destination::read_aliases(reader, node, &to));
     entry.id = id?.to_string();

@@ -108,7 +108,7 @@ impl Proposal {
         let is_unknown = |id: ObjectId| {
             self.invalid.contains_key(&id) || (!self.unparsable.is_empty() && !self.objects.contains_key(&id))
         };
-        self.rules.reference_errors(rule).filter(|_| !rule.references().any(is_unknown))
+        self.rules.reference_errors(rule).filter(|_| !self.rules.dependencies(rule).any(is_unknown))
     }
 }
 
@@ -127,6 +127,12 @@ impl RuleSet {
     /// Returns whether the set has the credential and the external CAs of `rule`, and they permit it.
     pub(crate) fn permits(&self, rule: &Rule) -> bool {
         self.reference_errors(rule).is_none()
+    }
+
+    /// Returns the objects that `rule` names, and the CAs of its credentials' token endpoints.
+    pub(crate) fn dependencies(&self, rule: &Rule) -> impl Iterator<Item = ObjectId> {
+        let token_cas = rule.credentials().filter_map(|name| self.credentials.get(name)?.token_ca());
+        rule.references().chain(token_cas.cloned().map(ObjectId::ExternalCa))
     }
 
     fn reference_errors(&self, rule: &Rule) -> Option<Report> {

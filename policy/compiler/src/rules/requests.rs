@@ -76,6 +76,7 @@ pub(super) fn read_tls(reader: &mut Reader<'_>, map: &Map<'_>, to: &Destination,
     let default = match http {
         true if to.is_host_service() || matches!(to, Destination::External { port: 80, .. }) => UpstreamTls::None,
         true => UpstreamTls::Originate,
+        false if map.get("credential").is_some() || to.spiffe_id().is_some() => UpstreamTls::Originate,
         false => UpstreamTls::Passthrough,
     };
     let Some(node) = map.get("tls") else { return (default, false) };

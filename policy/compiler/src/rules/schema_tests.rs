@@ -10,15 +10,20 @@ use nova_model::yaml::{Node, Value};
 use regex::Regex;
 use serde_json::{Map, Value as Json, json};
 
-use super::{credentials, destination, parse, requests};
+use super::{credentials, destination, parse, requests, token};
 use crate::spec::{RuleSpec, RulesSpec, ShapeError};
 use crate::testing::{CASE_RULES, CASE_WORKLOADS, data};
 
 const PREAMBLE: &str = "external_cas: [{name: p, pem_file: p}]
-credentials: [{name: k, form: bearer, hosts: [a.example.com], owner: o}]
+credentials:
+- {name: k, form: bearer, hosts: [a.example.com], owner: o}
+- {name: m, form: svid, hosts: [a.example.com], owner: o}
+- {name: t, form: header, header: h, hosts: [a.example.com], owner: o,
+   token: {audience: a, endpoint: {url: 'https://b.example.com/t', grant: jwt_bearer, scope: a b}}}
 rules:
 ";
-const VALID_RULES: [&str; 22] = [
+const VALID_RULES: [&str; 23] = [
+    "from: {workload: x}, to: {external: a.example.com, port: 443, ca: p, spiffe_id: spiffe://p/a}, credential: m",
     "from: {workload: x}, to: {workload: service-a, port: https}, http: {paths: [/m]}, mcp: {tools: [a], methods: [b]}",
     "from: {workload: x, tenant: t}, to: {labels: {app: a}, tenant: t, port: https, port_numbers: [443]}",
     "from: {workload: x}, to: {external: '*.example.com', port: 8125, protocol: udp, addresses: [10.0.0.0/8]}",
@@ -43,7 +48,8 @@ const VALID_RULES: [&str; 22] = [
     "from: {workload: x}, to: {workload: service-a, port: https}, http: {encoded_percent: true, empty_segments: true}",
 ];
 /// Malformed rules that both the schema and the parser must reject.
-const MALFORMED_RULES: [&str; 38] = [
+const MALFORMED_RULES: [&str; 39] = [
+    "from: {workload: x}, to: {workload: service-a, port: https, spiffe_id: spiffe://p/a}",
     "from: {workload: x}, to: {workload: service-a, port: https}, http: {paths: [/m]}, mcp: {}",
     "from: {workload: x}, to: {workload: service-a, port: https}, http: {paths: [/m]}, mcp: {tools: []}",
     "from: {cidr: 10.0.0.0/8, tenant: u}, to: {workload: service-a, port: health}",
@@ -179,6 +185,8 @@ fn lists_every_parser_key() {
         ("/oneOf/1", &parse::FILE_KEYS[..]),
         ("/$defs/external_ca", &parse::CA_KEYS),
         ("/$defs/credential", &credentials::KEYS),
+        ("/$defs/token", &token::KEYS),
+        ("/$defs/token_endpoint", &token::ENDPOINT_KEYS),
         ("/$defs/to", &destination::KEYS),
         ("/$defs/grpc", &requests::GRPC_KEYS),
     ] {

@@ -6,6 +6,7 @@ use nova_engine::decision::{Decision, DecisionReason};
 use nova_engine::input::{Input, LOCAL_CA, McpMessage};
 use nova_engine::reference;
 use nova_engine::site::SitePolicy;
+use nova_engine::transport::app_tls_input;
 use nova_model::DEV_TRUST_DOMAIN;
 use serde::Serialize;
 
@@ -63,6 +64,10 @@ pub(super) fn compare(data: &NodeData, site: &mut SitePolicy, record: &NetworkRe
     }
     if data.trust_domain == DEV_TRUST_DOMAIN {
         input = input.with_trust_domain(DEV_TRUST_DOMAIN);
+    }
+
+    if input.phase() == Phase::Opaque && record.reason == Reason::NeedsOpaqueGrant {
+        input = app_tls_input(data, &input);
     }
 
     let mut proposed = decide(data, &input);

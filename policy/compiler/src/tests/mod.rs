@@ -3,6 +3,7 @@
 mod bundle;
 mod engine;
 mod forecast;
+mod identity;
 mod mcp;
 mod properties;
 mod query;

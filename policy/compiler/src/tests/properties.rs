@@ -17,6 +17,11 @@ use proptest::sample::select;
 
 use crate::testing::{data, host, policy};
 
+const DEFINITIONS: &str = "external_cas: [{name: p, pem_file: p}, {name: q, pem_file: q}]
+credentials:
+- {name: mesh-t, tenant: t, form: svid, hosts: [api.example.com], owner: o}
+- {name: mesh-u, tenant: u, form: svid, hosts: [api.example.com], owner: o}
+";
 const WORKLOADS: [&str; 4] = ["w0", "w1", "w2", "w3"];
 const PATHS: [&str; 19] = [
     "/",
@@ -114,6 +119,10 @@ fn rule() -> impl Strategy<Value = String> {
             http += ", get_body: deny";
         }
 
+        if is_filtered && to == "external: api.example.com, port: 443" {
+            http += ", credential: mesh-t";
+        }
+
         let conditions = if to.contains("icmp") { ", icmp: {types: [echo], rate_per_s: 1}".to_owned() } else { http };
         (from, to.to_owned(), conditions)
     });
@@ -152,6 +161,7 @@ fn rule() -> impl Strategy<Value = String> {
 /// Generates a rule of tenant `u`, which may name workloads of `t`.
 fn foreign_rule() -> impl Strategy<Value = String> {
     (rule(), select(vec!["from: {", "to: {", "no side"])).prop_map(|(rule, side)| {
+        let rule = rule.replace("mesh-t", "mesh-u");
         let is_internal = ["from: {", "to: {"].map(|side| ["workload", "labels"].map(|kind| format!("{side}{kind}")));
         let is_internal = is_internal.iter().all(|kinds| kinds.iter().any(|kind| rule.contains(kind)));
         if is_internal { rule.replace(side, &format!("{side}tenant: t, ")) } else { rule }
@@ -164,7 +174,7 @@ fn rules_text(rules: &[String]) -> String {
 
 /// Returns a file with the rules of tenant `u`, followed by those of `t`. Both use the same IDs.
 fn tenants_text(foreign: &[String], own: &[String]) -> String {
-    let mut text = "external_cas: [{name: p, pem_file: p}, {name: q, pem_file: q}]\nrules: [\n".to_owned();
+    let mut text = format!("{DEFINITIONS}rules: [\n");
     for (tenant, rules) in [("u", foreign), ("t", own)] {
         for (index, rule) in rules.iter().enumerate() {
             let _ = writeln!(text, "  {{id: r{index}, tenant: {tenant}, {rule}}},");
@@ -245,7 +255,7 @@ fn phase_inputs(pair: &Input, method: &str, path: &str) -> Vec<Input> {
     [pair.connect(), pair.opaque()].into_iter().chain(request).collect()
 }
 
-/// Adds an upgrade, feature, token, MCP message or body to `input`, depending on `step`.
+/// Adds an upgrade, feature, token, MCP message or content to `input`, depending on `step`.
 fn with_extra(input: Input, step: usize) -> Input {
     let token = |subject: &str, role: &str| {
         let claims = [("role".into(), vec![role.into()])].into_iter().collect();
@@ -258,7 +268,7 @@ fn with_extra(input: Input, step: usize) -> Input {
         3 => input.with_token(token("s", "z")),
         4 => input.with_token(token("z", "b")),
         5 => input.with_mcp(&McpMessage::call("read")),
-        6 => input.carrying(FilteredContent::GetBody),
+        6 => input.carrying(FilteredContent::GetBody).carrying(FilteredContent::AppTls),
         _ => input,
     }
 }

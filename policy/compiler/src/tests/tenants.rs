@@ -329,7 +329,7 @@ fn table_error_lifts_no_ceiling() {
 
 #[test]
 fn warns_of_idle_rules_and_settings() {
-    let rules = crate::rules::parse("", &rules_file(&[PUBLIC, PAY]), false, &|_| Ok(Vec::new())).unwrap().rules;
+    let rules = crate::rules::parse("", &rules_file(&[PUBLIC, PAY]), false, &|_| Ok(Vec::new())).unwrap();
     let text = table("ceilings: [{name: c, deny: [{external: pay.example}]}]");
     let subjects = |text: &str| -> Vec<_> {
         let warnings = ceiling_warnings(&rules, &nova_model::parse("", text).unwrap(), "");

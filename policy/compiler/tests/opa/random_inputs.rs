@@ -96,6 +96,9 @@ pub(crate) fn input(random: &mut Random) -> Input {
         _ => add_request_fields(random, &mut input),
     }
 
+    if input["phase"] == "opaque" && random.one_in(2) {
+        input["carries"] = json!(["app_tls"]);
+    }
     if random.one_in(3) {
         input["can"] = random.pick(&[json!(["via"]), json!(["other"]), json!(["other", "via"])]).clone();
     }

@@ -22,6 +22,11 @@ endpoints:
 - {workload_id: w2, tenant: u, labels: {parity: even}, pod_uid: p6, workload_ip: 10.0.0.7, node: node-1, ports: PORTS}
 ";
 
+const DEFINITIONS: &str = "external_cas: [{name: p, pem_file: p}, {name: q, pem_file: q}]
+credentials:
+- {name: mesh-t, tenant: t, form: svid, hosts: [api.example.com], owner: o}
+- {name: mesh-u, tenant: u, form: svid, hosts: [api.example.com], owner: o}
+";
 const PORTS: &str = "[{name: web, port: 443, mode: mtls, protocol: http}, {name: raw, port: 9000, mode: mtls}, {name: lb, port: 8080, mode: tls, protocol: http}, {name: rpc, port: 50051, mode: mtls, protocol: grpc}, {name: api, port: 8443, mode: tls, protocol: grpc}]";
 const WORKLOAD_SELECTORS: [&str; 7] = [
     "workload: w0",
@@ -116,7 +121,7 @@ const PATH_OPTIONS: [&str; 7] = [
 ];
 
 pub(crate) fn rules(random: &mut Random) -> String {
-    let mut text = "external_cas: [{name: p, pem_file: p}, {name: q, pem_file: q}]\nrules:\n".to_owned();
+    let mut text = format!("{DEFINITIONS}rules:\n");
     for index in 0..=random.below(150) {
         let (tenant, other) = if random.one_in(3) { ("u", ", tenant: t") } else { ("t", ", tenant: u") };
         let (from, to, port) = match random.below(3) {
@@ -135,7 +140,11 @@ pub(crate) fn rules(random: &mut Random) -> String {
             }
         };
 
-        let conditions = protocol_conditions(random, &to, port);
+        let mut conditions = protocol_conditions(random, &to, port);
+        if to == "external: api.example.com, port: 443" && random.one_in(2) {
+            conditions += &format!(", credential: mesh-{tenant}");
+        }
+
         let audit = random.one_in(3) && !conditions.contains("mcp");
         let _ = writeln!(
             text,

@@ -1,5 +1,7 @@
 //! The filters `app_credentials: deny` and `get_body: deny`. The compiler reads their keys, because they are also
-//! settings of the rule's dial target.
+//! settings of the rule's dial target. It also derives the refusal of the app's TLS, which has no key.
+
+use nova_audit::Phase;
 
 use super::{Check, Condition, ConditionScope, RuleEntry};
 use crate::input::{FilteredContent, Input};
@@ -7,9 +9,24 @@ use crate::input::{FilteredContent, Input};
 pub(super) struct Filters;
 
 impl RuleEntry {
-    /// Returns whether the rule does not match requests with `content`.
+    /// Returns whether the rule does not match calls with `content`.
     pub fn refuses(&self, content: FilteredContent) -> bool {
         self.refuses.get(&content) == Some(&true)
+    }
+
+    /// Returns the content that the rule refuses in requests.
+    pub fn request_filters(&self) -> impl Iterator<Item = FilteredContent> {
+        self.refuses.keys().copied().filter(|content| content.phase() == Phase::Request)
+    }
+
+    /// Returns whether the rule has no `http` block, and presents a client certificate.
+    pub fn is_tcp_certificate_rule(&self) -> bool {
+        self.refuses(FilteredContent::AppTls)
+    }
+
+    pub(crate) fn filter_checks(&self, input: &Input) -> Vec<Check> {
+        let refused = input.carries().filter(|content| self.refuses(*content));
+        refused.map(|content| Check::new(content.into(), "absent", Some("present"), false)).collect()
     }
 
     pub(crate) fn filters_accept(&self, input: &Input) -> bool {
@@ -27,11 +44,15 @@ impl Condition for Filters {
     }
 
     fn checks(&self, rule: &RuleEntry, input: &Input) -> Vec<Check> {
-        let refused = input.carries().filter(|content| rule.refuses(*content));
-        refused.map(|content| Check::new(content.into(), "absent", Some("present"), false)).collect()
+        rule.filter_checks(input)
     }
 
     fn variations(&self, rule: &RuleEntry, matching: &Input) -> Vec<Input> {
-        rule.refuses.keys().map(|content| matching.clone().carrying(*content)).collect()
+        let mut inputs: Vec<_> = rule.request_filters().map(|content| matching.clone().carrying(content)).collect();
+        if rule.is_tcp_certificate_rule() {
+            inputs.push(matching.opaque().carrying(FilteredContent::AppTls));
+        }
+
+        inputs
     }
 }

@@ -106,7 +106,7 @@ pub struct RuleEntry {
     /// Allowed MCP tools and methods.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mcp: Option<Box<McpEntry>>,
-    /// Content that a matching request must not have. As in a [`StringSet`], all values are `true`.
+    /// Content that a matching call must not have. As in a [`StringSet`], all values are `true`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub refuses: BTreeMap<FilteredContent, bool>,
     /// Allowed ICMP types and rate.

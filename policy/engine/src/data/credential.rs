@@ -1,8 +1,11 @@
 //! Credential declarations. Policy data never contains the secret values.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+
+use super::token::{TokenEndpoint, TokenSource};
 
 /// A credential's injection method and allowed hosts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,9 +19,12 @@ pub struct CredentialEntry {
     pub hosts: Vec<String>,
     /// The party responsible for the credential.
     pub owner: String,
+    /// The source of a short-lived token, which takes the place of a stored value.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token: Option<Arc<TokenSource>>,
 }
 
-/// The method of injecting a credential into a request.
+/// The method of injecting a credential into a request, or of presenting it in the TLS handshake.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
 pub enum CredentialForm {
@@ -45,6 +51,10 @@ pub enum CredentialForm {
     },
     /// Substitution of a placeholder sent by the app, only at the given injection points.
     Placeholder(InjectionPoints),
+    /// The workload's X.509-SVID, as a TLS client certificate.
+    Svid,
+    /// A stored PEM chain and private key, as a TLS client certificate.
+    Certificate,
 }
 
 /// The parts of a request in which a placeholder is replaced.
@@ -95,7 +105,29 @@ const FORBIDDEN_HEADERS: [&str; 14] = [
     "via",
 ];
 
+impl CredentialEntry {
+    /// Returns whether the value comes from the node's credential store, and not from the workload's identity.
+    pub fn is_stored(&self) -> bool {
+        self.form != CredentialForm::Svid && self.token.is_none()
+    }
+
+    /// Returns the OAuth endpoint that issues the credential's tokens.
+    pub fn token_endpoint(&self) -> Option<&TokenEndpoint> {
+        self.token.as_ref()?.endpoint.as_ref()
+    }
+
+    /// Returns the name of the external CA that authenticates the token endpoint.
+    pub fn token_ca(&self) -> Option<&String> {
+        self.token_endpoint()?.ca.as_ref()
+    }
+}
+
 impl CredentialForm {
+    /// Returns whether the credential is presented in the TLS handshake, and leaves requests unchanged.
+    pub fn is_client_certificate(&self) -> bool {
+        matches!(self, Self::Svid | Self::Certificate)
+    }
+
     /// Returns the name in the placeholder of the credential `name`.
     pub fn placeholder<'a>(&'a self, name: &'a str) -> &'a str {
         match self {

@@ -10,6 +10,7 @@ mod lookup;
 mod pairs;
 mod target;
 mod tenant;
+mod token;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroUsize;
@@ -27,6 +28,7 @@ pub use pairs::{
 };
 pub use target::{ANY_HOST, AppCredentials, EgressTarget, Specificity, UpstreamTls};
 pub use tenant::{AUDIT_RULE, TenantEntry};
+pub use token::{GrantType, TokenEndpoint, TokenSource};
 
 pub use crate::condition::{IcmpEntry, RuleEntry, StringSet, TokenEntry};
 use nova_model::protocol::{Mode, Protocol};

@@ -46,6 +46,10 @@ pub enum EgressTarget {
         /// External CA that must have issued the server certificate. Defaults to the web PKI roots.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         ca: Option<String>,
+        /// The SPIFFE ID that the server must present instead of its DNS name. Without `ca`, the node's own trust
+        /// bundle verifies it.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        spiffe_id: Option<SpiffeId>,
         /// Private address ranges that the name may resolve to.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         addresses: Vec<IpNet>,
@@ -64,7 +68,7 @@ pub enum EgressTarget {
         /// Treatment of the credentials that the app itself sends.
         #[serde(default, skip_serializing_if = "AppCredentials::is_allow")]
         app_credentials: AppCredentials,
-        /// Placeholder credentials that requests may use besides the rule's `credential`.
+        /// Credentials that requests may use besides the rule's `credential`.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         additional_credentials: Vec<String>,
         /// Whether GET and HEAD requests with a body are denied.
@@ -93,6 +97,15 @@ impl EgressTarget {
             Self::Workload { .. } => true,
             Self::External { tls, .. } => *tls == UpstreamTls::Originate,
             Self::Cidr { .. } => false,
+        }
+    }
+
+    /// Returns the SPIFFE ID that the server must present, unless it is verified by its DNS name or not at all.
+    pub fn spiffe_id(&self) -> Option<&SpiffeId> {
+        match self {
+            Self::Workload { spiffe_id, .. } => Some(spiffe_id),
+            Self::External { spiffe_id, .. } => spiffe_id.as_ref(),
+            Self::Cidr { .. } => None,
         }
     }
 

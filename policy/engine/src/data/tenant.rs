@@ -115,6 +115,7 @@ fn passthrough_target(host: &str, port: u16, udp: bool) -> EgressTarget {
         port,
         tls: UpstreamTls::Passthrough,
         ca: None,
+        spiffe_id: None,
         addresses: Vec::new(),
         intercept: false,
         sni_optional: true,

@@ -4,7 +4,7 @@
 use nova_audit::{Code, DetailCode, Direction, NetworkRecord, Phase, Reason, Verdict};
 use serde::Serialize;
 
-use super::hints::{TLS_HINT, intercepts, is_http_port, targets};
+use super::hints::{intercepts, is_http_port, targets, tls_hint};
 use crate::data::{EgressTarget, UpstreamTls};
 use crate::decision::{Decision, DecisionReason};
 use crate::engine::Policy;
@@ -102,7 +102,7 @@ fn tunnel_obstacle(policy: &Policy, input: &Input) -> Option<Obstacle> {
 
     let is_https = |target: &EgressTarget| matches!(target, EgressTarget::External { tls: UpstreamTls::Originate, .. });
     if targets(policy, input).any(is_https) && !intercepts(policy, input) {
-        return Some(Obstacle::deny(Reason::NeedsOpaqueGrant, TLS_HINT.to_owned()));
+        return Some(Obstacle::deny(Reason::NeedsOpaqueGrant, tls_hint(policy.data(), input)));
     }
 
     let rules = reference::candidates(policy.data(), input);
@@ -120,7 +120,7 @@ fn tls_obstacle(policy: &Policy, input: &Input, record: &NetworkRecord) -> Optio
         return None;
     }
 
-    let opaque = super::explain(policy, &input.opaque());
+    let opaque = super::explain(policy, &transport::app_tls_input(policy.data(), input));
     if opaque.decision.site_message.is_some() {
         return Some(Obstacle::deny(Reason::from(opaque.decision.reason), opaque.hint));
     }
@@ -137,7 +137,7 @@ fn tls_obstacle(policy: &Policy, input: &Input, record: &NetworkRecord) -> Optio
     } else if is_opaque {
         None
     } else {
-        Some(Obstacle::deny(Reason::NeedsOpaqueGrant, TLS_HINT.to_owned()))
+        Some(Obstacle::deny(Reason::NeedsOpaqueGrant, tls_hint(policy.data(), input)))
     }
 }
 

@@ -1,14 +1,15 @@
 //! Hints that depend on the other rules for the same destination.
 
 use crate::condition::RuleEntry;
-use crate::data::{EgressTarget, UpstreamTls};
+use crate::data::{EgressTarget, NodeData, UpstreamTls};
 use crate::decision::{Decision, DecisionReason};
 use crate::engine::Policy;
 use crate::input::{Input, McpMessage};
+use crate::reference;
 use crate::transport::TunnelRules;
 
 /// Advice for an app whose TLS is refused because all rules of the pair inspect requests.
-pub(super) const TLS_HINT: &str = "if the app calls https://, set `tls: intercept` on the rules for this pair, which \
+const TLS_HINT: &str = "if the app calls https://, set `tls: intercept` on the rules for this pair, which \
     keeps their methods and paths in force; only a protocol other than HTTP needs a rule without an http block";
 const INTERCEPT_SETTING: &str = "`tls: intercept`";
 
@@ -31,6 +32,19 @@ pub(crate) fn is_http_port(policy: &Policy, input: &Input) -> bool {
     is_workload && !targets(policy, input).any(EgressTarget::is_opaque_port)
 }
 
+/// Returns advice for an app whose own TLS no rule of the pair accepts.
+pub(super) fn tls_hint(data: &NodeData, input: &Input) -> String {
+    let rules = reference::candidates(data, input);
+    match rules.into_iter().find(|rule| rule.is_tcp_certificate_rule()) {
+        Some(rule) => plaintext_hint(rule),
+        None => TLS_HINT.to_owned(),
+    }
+}
+
+fn plaintext_hint(rule: &RuleEntry) -> String {
+    format!("rule {} adds TLS with a client certificate, so the app must send plaintext", rule.id)
+}
+
 /// Returns advice for a request that the tool rules of its destination deny.
 pub(super) fn mcp_hint(input: &Input) -> String {
     match (input.mcp_tool(), input.mcp_method()) {
@@ -42,26 +56,29 @@ pub(super) fn mcp_hint(input: &Input) -> String {
     }
 }
 
-/// Returns caveats for a request to an external host. Rules do not inherit from each other, so one that is added for
+/// Returns caveats for a call to an external host. Rules do not inherit from each other, so one that is added for
 /// another path can lack settings that the call needs.
 pub(super) fn caveats(policy: &Policy, input: &Input, candidates: &[&RuleEntry], decision: &Decision) -> Vec<String> {
     let Some((host, port)) = input.host().zip(input.dest_port()) else { return Vec::new() };
+    let deciding = candidates.iter().find(|rule| *rule.id == *decision.rule_id);
     if input.method().is_none() {
-        return Vec::new();
+        let presenting = deciding.copied().filter(|rule| rule.is_tcp_certificate_rule());
+        return Vec::from_iter(presenting.map(plaintext_hint));
     }
 
     let target_of = |rule: &RuleEntry| policy.egress_target(input.subject(), &rule.id, host, port);
-    let deciding = candidates.iter().find(|rule| *rule.id == *decision.rule_id);
-    let mut own = deciding.map(|rule| settings(rule, target_of(rule))).unwrap_or_default();
+    let mut own = deciding.map(|rule| settings(rule, target_of(rule), true)).unwrap_or_default();
     if deciding.is_some() {
         // Interception belongs to the tunnel, so a request that is allowed does not miss it.
         own.push(INTERCEPT_SETTING.to_owned());
     }
 
+    // A rule with its own credential lacks no other.
+    let has_credential = deciding.is_some_and(|rule| !rule.credential.is_empty());
     let mut caveats = Vec::new();
 
     let missing = candidates.iter().find_map(|rule| {
-        let mut settings = settings(rule, target_of(rule));
+        let mut settings = settings(rule, target_of(rule), !has_credential);
         settings.retain(|setting| !own.contains(setting));
         (!settings.is_empty()).then(|| (&rule.id, settings.join(", ")))
     });
@@ -86,13 +103,20 @@ pub(super) fn caveats(policy: &Policy, input: &Input, candidates: &[&RuleEntry],
 }
 
 /// Lists the keys of a rule that a request to its host may depend on.
-fn settings(rule: &RuleEntry, target: Option<&EgressTarget>) -> Vec<String> {
-    let Some(EgressTarget::External { addresses, ca, intercept, .. }) = target else { return Vec::new() };
+fn settings(rule: &RuleEntry, target: Option<&EgressTarget>, with_credential: bool) -> Vec<String> {
+    let Some(EgressTarget::External { addresses, ca, spiffe_id, intercept, additional_credentials, .. }) = target
+    else {
+        return Vec::new();
+    };
     let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+    let additional = additional_credentials.join(", ");
+
     let settings = [
-        (!rule.credential.is_empty()).then(|| format!("`credential: {}`", rule.credential)),
+        (with_credential && !rule.credential.is_empty()).then(|| format!("`credential: {}`", rule.credential)),
+        (!additional.is_empty()).then(|| format!("`additional_credentials: [{additional}]`")),
         (!addresses.is_empty()).then(|| format!("`addresses: [{}]`", addresses.join(", "))),
         ca.as_ref().map(|ca| format!("`ca: {ca}`")),
+        spiffe_id.as_ref().map(|id| format!("`spiffe_id: {id}`")),
         intercept.then(|| INTERCEPT_SETTING.to_owned()),
     ];
     settings.into_iter().flatten().collect()

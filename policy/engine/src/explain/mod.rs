@@ -139,6 +139,7 @@ fn evaluate_rule(lookups: &RuleLookups<'_>, input: &Input) -> RuleEvaluation {
     if input.phase() == Phase::Opaque {
         let actual = if rule.l4 { "no http block" } else { "an http block" };
         checks.push(Check::new("opaque", "a rule without an http block", Some(actual), rule.l4));
+        checks.extend(rule.filter_checks(input));
     }
 
     if input.phase() == Phase::Request {
@@ -259,7 +260,7 @@ fn denial_hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
         (Reason::BadPath, _) => {
             "the path is not canonical; a rule for an object store needs `literal_paths: true`".to_owned()
         }
-        (Reason::NeedsOpaqueGrant, Direction::Egress) => hints::TLS_HINT.to_owned(),
+        (Reason::NeedsOpaqueGrant, Direction::Egress) => hints::tls_hint(data, input),
         (Reason::NeedsOpaqueGrant, _) => "an opaque stream needs a rule for this pair without an http block".to_owned(),
         _ => String::new(),
     }

@@ -129,6 +129,7 @@ impl Input {
             // Certificate names are only meaningful under the external CA that verified them.
             "peer_dns" | "peer_cn" => !egress && self.peer_ca().is_some_and(|ca| !is_local_ca(ca)),
             "jwt" => !egress && request,
+            "carries" => self.phase() != Phase::Connect && self.carries().all(|it| it.phase() == self.phase()),
             // Method, path and the other per-request fields.
             _ => request,
         }

@@ -316,10 +316,10 @@ impl Input {
         })
     }
 
-    /// Adds content that a filter has found in the request. Has no effect outside the request phase.
+    /// Adds content that the supervisor has found in the call. Has no effect outside the content's phase.
     #[must_use]
     pub fn carrying(self, content: FilteredContent) -> Self {
-        if self.0.phase != Phase::Request {
+        if self.0.phase != content.phase() {
             return self;
         }
 

@@ -162,7 +162,7 @@ fn rejects_mismatched_key() {
     write_pair(dir.path(), &LeafCert { key: ca.issue(WORKLOAD_X).key, ..ca.issue(WORKLOAD_X) });
     let error = read_svid(dir.path()).unwrap_err();
     assert!(matches!(error, IdentityError::KeyMismatch { .. }), "{error}");
-    assert!(error.to_string().contains("replace both files together"), "{error}");
+    assert!(error.to_string().contains("replace both together"), "{error}");
 }
 
 #[test]

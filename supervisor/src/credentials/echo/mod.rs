@@ -39,9 +39,21 @@ impl Credential {
             // Strip the scheme and parameter name, as in `Token token="s3cr3t"`.
             CredentialForm::Header { .. } => unquote(after_delimiter(after_delimiter(text(), b' '), b'=')),
             CredentialForm::Bearer | CredentialForm::Query { .. } | CredentialForm::Placeholder(_) => text(),
+            CredentialForm::Svid | CredentialForm::Certificate => return None,
         };
-        Secret::new(secret)
+
+        let whole = Secret::new(secret)?;
+        match jwt_signature(secret).and_then(Secret::new) {
+            Some(signature) => Some(whole.merge(signature)),
+            None => Some(whole),
+        }
     }
+}
+
+/// Returns the last part of a JWT. A server may echo it beside the decoded claims, from which the token can be rebuilt.
+fn jwt_signature(token: &[u8]) -> Option<&[u8]> {
+    // The base64 encoding of `{"`.
+    token.strip_prefix(b"eyJ")?.split(|byte| *byte == b'.').nth(2)
 }
 
 /// Returns the password of `user:password`, or the user name if the password is a dummy. Falls back to the whole text

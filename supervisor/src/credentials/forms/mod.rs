@@ -96,6 +96,7 @@ impl Injection<'_> {
             CredentialForm::Placeholder(points) => {
                 points.header.iter().all(is_header) && (is_printable || points.header.is_empty() && text.is_some())
             }
+            CredentialForm::Svid | CredentialForm::Certificate => false,
         }
     }
 
@@ -132,6 +133,7 @@ impl Injection<'_> {
                 substitute::body_action(&head.headers, points)
             }
             CredentialForm::Sigv4 { service, .. } => self.prepare_signature(head, service),
+            CredentialForm::Svid | CredentialForm::Certificate => Err(InjectionError::Form),
         }
     }
 

@@ -35,6 +35,7 @@ use tokio::sync::Notify;
 
 use super::{Credential, CredentialSource, UnavailableReason};
 use crate::endpoint::table::EndpointTable;
+use crate::policy::active::PolicyCell;
 
 pub(super) struct VaultSource {
     config: VaultConfig,
@@ -49,6 +50,8 @@ pub(super) struct VaultSource {
 #[derive(Clone, Default)]
 struct Cache {
     entries: BTreeMap<CacheKey, CacheEntry>,
+    /// Listed credentials that come from the workload's identity, and so are never fetched.
+    unstored: BTreeSet<CacheKey>,
     /// The reason the store is currently unavailable.
     store_error: Option<String>,
 }
@@ -137,7 +140,12 @@ impl CacheKey {
 impl CredentialSource for VaultSource {
     fn get(&self, workload: &Workload, name: &str) -> Result<Arc<Credential>, UnavailableReason> {
         let cache = self.cache.load();
-        let entry = cache.entries.get(&CacheKey::new(workload, name)).ok_or(UnavailableReason::Stale)?;
+        let key = CacheKey::new(workload, name);
+        if cache.unstored.contains(&key) {
+            return Err(UnavailableReason::Missing);
+        }
+
+        let entry = cache.entries.get(&key).ok_or(UnavailableReason::Stale)?;
         match &entry.value {
             Some(credential) if entry.fetched_at.elapsed() < self.config.max_stale => Ok(Arc::clone(credential)),
             None if entry.is_missing => Err(UnavailableReason::Missing),
@@ -152,7 +160,8 @@ impl CredentialSource for VaultSource {
                 // Register before checking the cache, so that no update is missed.
                 let updated = self.updated.notified();
                 let cache = self.cache.load_full();
-                if cache.store_error.is_some() || keys.iter().all(|key| cache.entries.contains_key(key)) {
+                let is_known = |key| cache.entries.contains_key(key) || cache.unstored.contains(key);
+                if cache.store_error.is_some() || keys.iter().all(is_known) {
                     return;
                 }
                 updated.await;
@@ -168,14 +177,16 @@ impl CredentialSource for VaultSource {
     fn run_refresh(
         self: Arc<Self>,
         endpoints: Arc<EndpointTable>,
+        policy: Arc<PolicyCell>,
         identity: Arc<dyn IdentitySource>,
     ) -> BoxFuture<'static, ()> {
         let run = async move {
             loop {
                 let vault = Arc::clone(&self);
                 let endpoints = Arc::clone(&endpoints);
+                let policy = Arc::clone(&policy);
                 let identity = Arc::clone(&identity);
-                let work = move || async move { refresh::run(&vault, &endpoints, identity).await };
+                let work = move || async move { refresh::run(&vault, &endpoints, &policy, identity).await };
                 let Err(error) = secrets::run("credentials", work).await else { return };
 
                 // Report it like a store outage. The next thread continues with the cached values.
@@ -226,9 +237,9 @@ mod tests {
 
         let error = Some("not found".to_owned());
         let no_value = CacheEntry { value: None, fetched_at: Instant::now(), is_missing: true, error };
-        vault.publish(&Cache { entries: [(CacheKey::new(&workload, "db"), no_value)].into(), store_error: None });
+        vault.publish(&Cache { entries: [(CacheKey::new(&workload, "db"), no_value)].into(), ..Cache::default() });
         fetched.await;
-        vault.publish(&Cache { entries: BTreeMap::new(), store_error: Some("unreachable".to_owned()) });
+        vault.publish(&Cache { store_error: Some("unreachable".to_owned()), ..Cache::default() });
         vault.wait_for_fetch(&workload, &names).await;
     }
 }

@@ -12,8 +12,9 @@ use super::client::{VaultClient, VaultError};
 use super::schedule::{RefreshRound, RefreshSchedule};
 use super::session::VaultSession;
 use super::{Cache, CacheEntry, CacheKey, VaultSource};
-use crate::credentials::{Credential, CredentialValue};
+use crate::credentials::{Credential, CredentialValue, is_stored};
 use crate::endpoint::table::EndpointTable;
+use crate::policy::active::PolicyCell;
 
 /// Enough to refresh a full node from a distant store within a second or two.
 const MAX_CONCURRENT_REQUESTS: usize = 16;
@@ -21,15 +22,22 @@ const MAX_CONCURRENT_REQUESTS: usize = 16;
 const SLOW_ROUND_THRESHOLD: Duration = Duration::from_secs(2);
 
 /// Keeps the credentials listed by `endpoints` up to date. Never returns.
-pub(super) async fn run(vault: &VaultSource, endpoints: &EndpointTable, identity: Arc<dyn IdentitySource>) {
+pub(super) async fn run(
+    vault: &VaultSource,
+    endpoints: &EndpointTable,
+    policy: &PolicyCell,
+    identity: Arc<dyn IdentitySource>,
+) {
     let client = VaultClient::new(&vault.config);
     let mut session = VaultSession::new(vault.config.login.clone(), identity);
 
     let mut cache = Cache::clone(&vault.cache.load());
     let mut schedule = RefreshSchedule::new(vault.config.refresh, Instant::now());
     loop {
-        let wanted = listed_keys(endpoints);
-        let mut changed = cache.evict(&wanted, vault.config.max_stale);
+        let (wanted, unstored) = listed_keys(endpoints).into_iter().partition(|key| is_stored(policy, &key.name));
+        let mut changed = cache.evict(&wanted, vault.config.max_stale) || unstored != cache.unstored;
+        cache.unstored = unstored;
+
         if let Some(round) = schedule.next(wanted, &cache, Instant::now()) {
             let failed = fetch_round(vault, &client, &mut session, &round, &mut cache).await;
             schedule.finish_round(&round, &failed, Instant::now());

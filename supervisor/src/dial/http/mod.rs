@@ -23,6 +23,7 @@ use super::http1::Http1Connection;
 use super::http2::InterimHandler;
 use super::multiplexed::{Http2Connection, StreamReservation};
 use super::retry_copy::{ExchangeFailureKind, RetryCopy};
+use crate::cause::causes;
 use crate::conn::ConnectionTimer;
 use crate::conn::body::{RequestBody, RequestBodyMeter, UpstreamBody, is_out_of_memory};
 use crate::endpoint::quota::{Lease, SharedLease, UpstreamQuota};
@@ -30,7 +31,7 @@ use crate::limits::addresses::Address;
 use crate::limits::dial_queue::Ticket;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::protocol::message::{Headers, Message, RequestParts, ResponseParts};
-use crate::tls::Callee;
+use crate::tls::{Callee, is_certificate_rejection};
 
 /// An HTTP/1.1 connection, or a stream reservation on a shared HTTP/2 connection.
 pub struct HttpUpstream {
@@ -309,6 +310,10 @@ impl<I> Attempt<'_, I> {
 
         if is_out_of_memory(error) {
             return SendError::Failed(Reason::LimitMemory, None);
+        }
+
+        if causes(error).filter_map(|cause| cause.downcast_ref()).any(is_certificate_rejection) {
+            return SendError::Failed(Reason::UpstreamIdentity, Some(DetailCode::RefusedByPeer));
         }
 
         ExchangeFailureKind::Closed.into_send_failure(copy, self.was_idle)

@@ -3,7 +3,7 @@
 use std::pin::pin;
 
 use http::{Method, Request, request, response};
-use nova_audit::Reason;
+use nova_audit::{DetailCode, Reason};
 use nova_framing::RejectReason;
 
 use super::{Attempt, HttpUpstream, OutboundRequest, SendError, SendResult, UpstreamKind, rejection_reason};
@@ -15,6 +15,7 @@ use crate::dial::multiplexed::{Http2Connection, ZERO_STREAMS_TIMEOUT};
 use crate::dial::retry_copy::{ExchangeFailureKind, RetryCopy};
 use crate::dial::version;
 use crate::protocol::message::{Headers, Message};
+use crate::tls::is_certificate_rejection;
 
 /// A request on hyper's path, for either HTTP version.
 pub(crate) type HyperRequest = Box<Request<RequestBody>>;
@@ -119,6 +120,9 @@ async fn send_http2(
             log_cause!(&error, "upstream HTTP/2 request failed");
             if is_out_of_memory(&error) {
                 return Err(SendError::Failed(Reason::LimitMemory, None));
+            }
+            if error.get_io().is_some_and(is_certificate_rejection) {
+                return Err(SendError::Failed(Reason::UpstreamIdentity, Some(DetailCode::RefusedByPeer)));
             }
             Err(ExchangeFailureKind::from_h2(&error).into_send_failure(copy.take(), attempt.was_idle))
         }

@@ -14,9 +14,9 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::GuestConnection;
 use super::filter::Refusal;
 use crate::audit::Record;
-use crate::authz::Permit;
+use crate::authz::{GrantedToken, Permit};
 use crate::conn::body::{BufferBodyError, RequestBody};
-use crate::credentials::{BodyAction, Injection, InjectionError, Secret, find_in_head};
+use crate::credentials::{BodyAction, GrantedCredential, Injection, InjectionError, Secret, find_in_head};
 use crate::protocol::message::RequestParts;
 use crate::proxy::copy::ForwardRequest;
 
@@ -27,7 +27,7 @@ const OTHER_RULE_MESSAGE: &str = "the request has a secret's placeholder, but no
 const PLAINTEXT_MESSAGE: &str =
     "the request has a secret's placeholder, but secrets are sent only over TLS; use https://";
 
-/// Injects the permit's credential into the request head and returns the processing that the body still needs.
+/// Injects the permit's stored values into the request head and returns the processing that the body still needs.
 ///
 /// `head` must be final. Only [`complete_injection`] may modify it afterwards. `refusal` is the filter of a preferred
 /// rule that the request has failed.
@@ -38,16 +38,20 @@ pub(super) fn inject(
     refusal: Option<&Refusal>,
     record: &mut Record,
 ) -> Result<(RequestBody, BodyAction), Reason> {
+    if let Some(certificate) = permit.certificate() {
+        record.mark_injected(certificate.name());
+    }
+    if permit.token().is_some() {
+        return Ok((body, BodyAction::Pass));
+    }
+
     let Some(injection) = injection_for(permit) else {
         require_no_placeholder(permit, head, refusal, record)?;
         return Ok((body, BodyAction::Pass));
     };
 
-    if permit.credentials().first().is_some_and(|granted| granted.is_used_by(head)) {
-        record.mark_injected();
-    }
-    for granted in injection.additional.iter().filter(|granted| granted.is_used_by(head)) {
-        record.add_injected(granted.credential.name());
+    for granted in permit.credentials().iter().filter(|granted| granted.is_used_by(head)) {
+        record.mark_injected(granted.credential.name());
     }
 
     let injected = injection.apply(head).and_then(|body_action| match body_action {
@@ -68,7 +72,7 @@ pub(super) fn require_no_placeholder(
     Err(reject_placeholder(permit, &name, refusal, record))
 }
 
-/// Buffers the body if necessary, then substitutes its placeholders or signs it.
+/// Injects the permit's token, or else buffers the body if necessary and substitutes its placeholders or signs it.
 pub(super) async fn complete_injection(
     guest: &GuestConnection,
     permit: &Permit,
@@ -76,6 +80,10 @@ pub(super) async fn complete_injection(
     body_action: BodyAction,
     record: &mut Record,
 ) -> Result<ForwardRequest, Reason> {
+    if let Some(token) = permit.token() {
+        return inject_token(guest, permit, token, forward, record).await;
+    }
+
     let injection = match injection_for(permit) {
         Some(injection) if body_action.requires_buffering() => injection,
         _ => return Ok(forward),
@@ -94,7 +102,7 @@ pub(super) async fn complete_injection(
     let bytes = match body_action {
         BodyAction::Substitute(kind) => {
             if injection.is_used_by_body(&bytes) {
-                record.mark_injected();
+                record.mark_injected(injection.credential.name());
             }
             injection.substitute_body(&mut head, kind, bytes, guest.spec.limits.max_buffered_body_bytes)
         }
@@ -107,8 +115,8 @@ pub(super) async fn complete_injection(
 }
 
 /// Returns the secret that the response must not echo, and disables response compression, which would hide it.
-pub(super) fn prepare_leak_check(permit: &Permit, head: &mut Parts) -> Option<Arc<Secret>> {
-    let secrets = permit.credentials().iter().filter_map(|granted| granted.credential.injected_secret(&granted.form));
+pub(super) fn prepare_leak_check(injected: &[GrantedCredential], head: &mut Parts) -> Option<Arc<Secret>> {
+    let secrets = injected.iter().filter_map(|granted| granted.credential.injected_secret(&granted.form));
     let secret = secrets.reduce(Secret::merge)?;
 
     if head.headers.contains_key(header::ACCEPT_ENCODING) {
@@ -116,6 +124,34 @@ pub(super) fn prepare_leak_check(permit: &Permit, head: &mut Parts) -> Option<Ar
     }
     head.headers.remove("grpc-accept-encoding");
     Some(Arc::new(secret))
+}
+
+async fn inject_token(
+    guest: &GuestConnection,
+    permit: &Permit,
+    token: &GrantedToken,
+    forward: ForwardRequest,
+    record: &mut Record,
+) -> Result<ForwardRequest, Reason> {
+    let credential = guest.egress.tokens.get(permit, token, &guest.endpoint).await.map_err(|error| {
+        record.set_detail(error.detail());
+        record.set_fault(format!("credential {} has no token: {}", token.name, error.guest_message()));
+        error.reason()
+    })?;
+
+    // The policy may have changed while the token was being fetched.
+    let decider = &guest.egress.decider;
+    if !decider.still_allows(permit) {
+        return Err(Reason::PolicyRevoked);
+    }
+
+    let (mut head, body) = forward.request.into_parts();
+    let injection = Injection { credential: &credential, form: &token.form, additional: &[], now: SystemTime::now() };
+    injection.apply(&mut head).map_err(|error| reject(error, record))?;
+    record.mark_injected(&token.name);
+
+    let secret = prepare_leak_check(&[GrantedCredential { credential, form: token.form.clone() }], &mut head);
+    Ok(ForwardRequest { request: Box::new(Request::from_parts(head, body)), secret, ..forward })
 }
 
 fn injection_for(permit: &Permit) -> Option<Injection<'_>> {

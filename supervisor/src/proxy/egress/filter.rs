@@ -97,8 +97,7 @@ fn denies_get_body(permit: &Permit) -> bool {
 }
 
 fn credential_filter<'a>(permit: &'a Permit, declared: &'a [&'a CredentialForm]) -> CredentialFilter<'a> {
-    let injected = permit.credentials().first().map(|granted| &granted.form);
-    CredentialFilter { declared, injected }
+    CredentialFilter { declared, injected: permit.injected_form() }
 }
 
 /// Returns the forms of the destination's credentials that the caller's rules name. They show where that host reads a

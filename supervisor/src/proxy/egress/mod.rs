@@ -25,6 +25,7 @@ mod icmp;
 mod intercept;
 mod route;
 pub(crate) mod socks;
+mod token;
 mod trust;
 mod tunnel;
 mod udp;
@@ -49,6 +50,7 @@ use tokio::sync::mpsc;
 use tracing::Instrument;
 
 use self::http::HttpMode;
+pub(crate) use self::token::TokenClient;
 use crate::audit::{AuditSink, Record};
 use crate::authz::Decider;
 use crate::cause::log_cause;
@@ -90,6 +92,7 @@ pub(crate) struct Egress {
     presence_tx: PresenceSender,
     pod_cas: Arc<PodCaIssuer>,
     leaves: LeafCache,
+    tokens: TokenClient,
 }
 
 /// State of one guest connection, shared by its requests and tunnels.
@@ -112,9 +115,14 @@ struct GuestConnection {
 }
 
 impl Egress {
-    pub(crate) fn new(worker: WorkerContext, presence_tx: PresenceSender, pod_cas: Arc<PodCaIssuer>) -> Self {
+    pub(crate) fn new(
+        worker: WorkerContext,
+        presence_tx: PresenceSender,
+        pod_cas: Arc<PodCaIssuer>,
+        tokens: TokenClient,
+    ) -> Self {
         let WorkerContext { decider, dialer, audit, policy, registry } = worker;
-        Self { decider, dialer, audit, policy, registry, presence_tx, pod_cas, leaves: LeafCache::default() }
+        Self { decider, dialer, audit, policy, registry, presence_tx, pod_cas, leaves: LeafCache::default(), tokens }
     }
 
     /// Serves an admitted guest connection until it closes. `rate_delay` is the wait imposed by the endpoint's

@@ -141,8 +141,8 @@ pub(crate) trait ProxySide {
         std::future::ready(None)
     }
 
-    /// Processes the body of an authorized request, if that is required before forwarding it.
-    fn process_body(
+    /// Performs the part of credential injection that waits for the request body or for a token.
+    fn complete_injection(
         &self,
         _permit: &Permit,
         forward: ForwardRequest,
@@ -311,10 +311,10 @@ async fn forward(
     let PreparedRequest { permit, mut forward, body, mut record, error_format, summary, .. } = prepared;
     let meter = Rc::clone(&forward.meter);
     let errors = ErrorResponder { error_format, summary };
-    if body.requires_buffering() {
+    if body.requires_buffering() || permit.token().is_some() {
         let span = record.span();
-        // Boxed because buffering a body is rare and its future is large.
-        forward = match Box::pin(side.process_body(&permit, forward, body, &mut record).instrument(span)).await {
+        // Boxed because few requests need it and its future is large.
+        forward = match Box::pin(side.complete_injection(&permit, forward, body, &mut record).instrument(span)).await {
             Ok(forward) => forward,
             Err(reason) => {
                 let mut record = AttemptRecord::Unsent(record);

@@ -2,10 +2,12 @@
 //! verified TLS.
 
 mod aws;
+mod certificates;
 mod filter;
 mod http2;
 mod secrecy;
 pub(crate) mod support;
+mod tokens;
 mod vault;
 mod wider_rules;
 

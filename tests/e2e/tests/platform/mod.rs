@@ -12,13 +12,20 @@ use crate::source::root;
 
 /// Ends a scenario that waits forever, as the guide's loops would.
 pub(crate) const TIMEOUT_SECONDS: &str = "600";
-const GUIDE: &str = "share/doc/nova-runtime/docs/node/protocol.md";
+const GUIDE_DIR: &str = "share/doc/nova-runtime/docs/node";
+const GUIDES: [&str; 2] = ["protocol.md", "identity.md"];
 const SCRIPTS: &str = "tests/e2e/tests/platform";
 
 #[test]
 #[ignore = "needs root and an installation"]
 fn go_agent_serves_four_users() {
     run_scenario("users.sh");
+}
+
+#[test]
+#[ignore = "needs root, an installation, SPIRE and interop tools (nginx, Authlib)"]
+fn identity_guide_runs() {
+    run_scenario("identity.sh");
 }
 
 #[test]
@@ -53,7 +60,8 @@ pub(crate) fn prepare(prefix: &Path, dir: &Path) {
     run(Command::new("cp").arg("-r").arg(root().join(SCRIPTS).join("scenarios")).arg(&scenarios));
     run(Command::new("cp").arg("-r").arg(root().join("tests/e2e/spire")).arg(&scenarios));
 
-    let functions = shell_functions(&fs::read_to_string(prefix.join(GUIDE)).unwrap());
+    let guides = GUIDES.map(|name| fs::read_to_string(prefix.join(GUIDE_DIR).join(name)).unwrap());
+    let functions = shell_functions(&guides.concat());
     fs::write(scenarios.join("guide.sh"), &functions).unwrap();
 
     let relocated = functions.replace("/usr/share", &prefix.join("share").to_string_lossy());

@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 use nova_engine::data::NodeData;
 use nova_identity::{DevCa, IssuedCertificate};
-use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
+use nova_policy::compile::{CompileOptions, Compiled, SourceText, compile_texts};
 use nova_policy::publish::{self, EngineKind};
 use serde_json::{Value, json};
 
@@ -89,7 +89,7 @@ impl Node {
         // The bundle comes first, so that the supervisor does not have to poll for it.
         let partner_ca = DevCa::generate().unwrap();
         let web_ca = DevCa::generate().unwrap();
-        let data = compile_rules(&options.rules.replace("NET", &net), &endpoints, &partner_ca, &web_ca);
+        let data = compile_rules(&options.rules.replace("NET", &net), &endpoints, &partner_ca, &web_ca, options.lint);
         let bundle = publish::build_bundle(&data, &signer.options(1, 3600)).unwrap();
         write_atomic(&dir.path().join("bundle.tar.gz"), &bundle);
 
@@ -244,7 +244,13 @@ impl Node {
 
     /// Compiles `rules` for this node.
     pub fn compile(&self, rules: &str) -> NodeData {
-        compile_rules(&self.template(rules), &self.endpoints.lock().unwrap(), &self.partner_ca, &self.web_ca)
+        compile_rules(
+            &self.template(rules),
+            &self.endpoints.lock().unwrap(),
+            &self.partner_ca,
+            &self.web_ca,
+            self.options.lint,
+        )
     }
 
     pub fn write_bundle(&self, bytes: &[u8]) {
@@ -430,12 +436,21 @@ impl Drop for Node {
     }
 }
 
-fn compile_rules(rules: &str, endpoints: &str, partner_ca: &DevCa, web_ca: &DevCa) -> NodeData {
+fn compile_rules(rules: &str, endpoints: &str, partner_ca: &DevCa, web_ca: &DevCa, lint: bool) -> NodeData {
     let load = |name: &str| match name {
         "partner-ca.pem" => Ok(partner_ca.certificate_pem().into_bytes()),
         "web-ca.pem" => Ok(web_ca.certificate_pem().into_bytes()),
         other => Err(std::io::Error::other(other.to_owned())),
     };
+
+    if !lint {
+        let (table, report) = nova_model::parse_all("endpoints.yaml", endpoints, nova_model::DEV_TRUST_DOMAIN);
+        assert!(report.is_empty(), "failed to parse test endpoints: {report}");
+
+        let rules = nova_policy::rules::parse("rules.yaml", rules, true, &load).unwrap();
+        return Compiled::new(&rules, &table).node_data("node-1");
+    }
+
     compile_texts(
         SourceText { file: "rules.yaml", text: rules },
         SourceText { file: "endpoints.yaml", text: endpoints },

@@ -118,6 +118,8 @@ pub enum EndpointSource {
 /// Options for starting a test node.
 pub struct NodeOptions {
     pub rules: String,
+    /// Whether the rules must also pass `nova-policy lint`, which `bundle build` does not require.
+    pub lint: bool,
     pub endpoints: String,
     /// The workload of a dedicated supervisor. With `None`, the supervisor serves all shared workloads.
     pub dedicated: Option<&'static str>,
@@ -159,6 +161,7 @@ impl Default for NodeOptions {
     fn default() -> Self {
         Self {
             rules: RULES.to_owned(),
+            lint: true,
             endpoints: ENDPOINTS.to_owned(),
             dedicated: None,
             source: EndpointSource::File,

@@ -57,7 +57,8 @@ struct AgentState {
     svids: Mutex<BTreeMap<String, watch::Sender<SvidResponse>>>,
     cas: watch::Sender<BTreeMap<String, Vec<u8>>>,
     keys: watch::Sender<BTreeMap<String, Vec<u8>>>,
-    token: Mutex<Option<JwtSvid>>,
+    /// JWT-SVIDs by SPIFFE ID.
+    tokens: Mutex<BTreeMap<String, JwtSvid>>,
     /// Selectors of each X.509 subscription and JWT-SVID request.
     requests: Mutex<Vec<String>>,
     connections: AtomicUsize,
@@ -71,7 +72,7 @@ impl FakeSpireAgent {
             svids: Mutex::default(),
             cas: watch::Sender::new(BTreeMap::from([(format!("spiffe://{domain}"), ca_der(&ca))])),
             keys: watch::Sender::default(),
-            token: Mutex::default(),
+            tokens: Mutex::default(),
             requests: Mutex::default(),
             connections: AtomicUsize::new(0),
         });
@@ -140,10 +141,14 @@ impl FakeSpireAgent {
         self.state.keys.send_replace(BTreeMap::from([(format!("spiffe://{domain}"), keys.to_vec())]));
     }
 
-    /// Sets the JWT-SVID, with SPIFFE ID `id`, that a client receives when it asks by PID or selector.
+    /// Sets the JWT-SVID of `id`, which is valid for an hour. A client receives all of them, whatever it asks for.
     pub fn set_jwt_svid(&self, id: &str, token: &str) {
-        let svid = JwtSvid { token: token.to_owned(), id: Some(spiffe_id_message(id)), ..JwtSvid::default() };
-        *self.state.token.lock().unwrap() = Some(svid);
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
+        let expires_at = i64::try_from(now + 3600).unwrap();
+
+        let svid =
+            JwtSvid { token: token.to_owned(), id: Some(spiffe_id_message(id)), expires_at, ..JwtSvid::default() };
+        self.state.tokens.lock().unwrap().insert(id.to_owned(), svid);
     }
 
     /// Returns the number of SVID subscriptions so far.
@@ -326,9 +331,12 @@ impl DelegatedIdentity for IdentityService {
         let FetchJwtsviDsRequest { selectors, pid, .. } = request.into_inner();
         let subject = if pid > 0 { format!("pid:{pid}") } else { format_selectors(&selectors) };
         self.0.requests.lock().unwrap().push(subject);
-        let svid = self.0.token.lock().unwrap().clone();
-        let svid = svid.ok_or_else(|| Status::permission_denied("no identity issued"))?;
-        Ok(Response::new(FetchJwtsviDsResponse { svids: vec![svid] }))
+
+        let svids: Vec<_> = self.0.tokens.lock().unwrap().values().cloned().collect();
+        if svids.is_empty() {
+            return Err(Status::permission_denied("no identity issued"));
+        }
+        Ok(Response::new(FetchJwtsviDsResponse { svids }))
     }
 
     async fn subscribe_to_jwt_bundles(

@@ -263,8 +263,11 @@ impl Plugin {
                 }
             }
             api::START_CONTAINER => {
+                let config = Arc::clone(&self.context.config.borrow());
+                let unstored = config.pods.get(&pod.uid).map_or(&[][..], |listed| &listed.identity_credentials);
+
                 poll_until(deadline, || async {
-                    crate::supervisors::check_serving(&self.agent, &pod.uid).await.is_ok()
+                    crate::supervisors::check_serving(&self.agent, &pod.uid, unstored).await.is_ok()
                 })
                 .await;
             }

@@ -195,7 +195,8 @@ impl Secrets {
             return Err(format!("{} has no SVID: {cause}", holder.workload));
         }
 
-        match pod.endpoint.credentials.iter().find(|name| !self.svids.layout.credential(&holder, name).exists()) {
+        let mut stored = pod.endpoint.credentials.iter().filter(|name| !pod.identity_credentials.contains(name));
+        match stored.find(|name| !self.svids.layout.credential(&holder, name).exists()) {
             Some(name) => Err(format!("credential {name} has no value; see `kubectl describe credential {name}`")),
             None => Ok(()),
         }

@@ -1,9 +1,15 @@
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::os::unix::process::CommandExt;
 use std::path::Path;
+use std::process::Command;
 
 use nova_kube_api::sealed::SealedCredential;
+use nova_testkit::pki::fake_spire::FakeSpireAgent;
 
 use super::*;
+
+/// It has several lines, like a certificate and its key.
+const VALUE: &[u8] = b"chain\nkey\n";
 
 fn open(dir: &Path) -> Secrets {
     Secrets::open(SecretsConfig {
@@ -28,7 +34,7 @@ fn spec(secrets: &Secrets, tenant: &str, isolation: &str) -> NodeConfigSpec {
     pod.endpoint.credentials = vec!["key".to_owned()];
     pod.endpoint.isolation = Some(isolation.to_owned());
     let data =
-        SealContext { node: "n1", namespace: "shop", name: "key" }.seal(&secrets.sealing_key.public_key(), b"s3cret");
+        SealContext { node: "n1", namespace: "shop", name: "key" }.seal(&secrets.sealing_key.public_key(), VALUE);
     let credentials = [("key".to_owned(), SealedCredential { data: data.unwrap(), ..Default::default() })].into();
     NodeConfigSpec { pods: [("uid".to_owned(), pod)].into(), credentials, ..Default::default() }
 }
@@ -47,10 +53,44 @@ fn credential_survives_restart_and_leaves_with_pod() {
 
     secrets.apply(&spec);
     secrets.check(&spec.pods["uid"]).unwrap();
-    assert_eq!((fs::read(&file).unwrap(), file.metadata().unwrap().mode() & 0o777), (b"s3cret".to_vec(), 0o600));
+    assert_eq!((fs::read(&file).unwrap(), file.metadata().unwrap().mode() & 0o777), (VALUE.to_vec(), 0o600));
 
     secrets.apply(&NodeConfigSpec { pods: Default::default(), ..spec });
     assert!(is_empty(&dir.path().join("credentials")));
+}
+
+#[test]
+fn pod_needs_no_value_for_identity_credential() {
+    let dir = tmpfs();
+    let secrets = open(dir.path());
+
+    let mut pod = spec(&secrets, "shop", "dedicated").pods.remove("uid").unwrap();
+    pod.identity_credentials = vec!["key".to_owned()];
+    secrets.check(&pod).unwrap();
+}
+
+/// Only `nova_agent`'s proxy limits a dedicated supervisor to its own pods.
+#[tokio::test]
+#[ignore = "needs root"]
+async fn dedicated_user_cannot_bypass_spire_proxy() {
+    let dir = tmpfs();
+    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
+    let server = FakeSpireAgent::start(&dir.path().join("spire.sock"), "nova.test");
+
+    let socket = dir.path().join("identity.sock");
+    let listener = nova_agent::host::sockets::listen(&socket, 0o666, None).unwrap();
+    let admin_socket = server.socket.clone();
+    tokio::spawn(async move { spire::forward(listener, &admin_socket, paths::SUPERVISOR_UID).await });
+
+    for (uid, expected) in [(paths::SUPERVISOR_UID, true), (paths::DEDICATED_UIDS.0, false)] {
+        let mut curl = Command::new("curl");
+        curl.args(["--http2-prior-knowledge", "--noproxy", "*", "http://spire/", "--unix-socket"])
+            .arg(&socket)
+            .uid(uid);
+
+        let output = tokio::task::spawn_blocking(move || curl.output()).await.unwrap().unwrap();
+        assert_eq!(output.status.success(), expected, "{output:?}");
+    }
 }
 
 #[test]

@@ -41,7 +41,7 @@ pub(crate) fn socket(key: &SlotKey) -> Option<PathBuf> {
 }
 
 /// Checks that a pod can serve and call out, whichever supervisor gets the connection.
-pub(crate) async fn check_serving(agent: &Agent, pod_uid: &str) -> Result<(), String> {
+pub(crate) async fn check_serving(agent: &Agent, pod_uid: &str, identity_credentials: &[String]) -> Result<(), String> {
     let pod = agent.pods().status_of(pod_uid);
     let pod = pod.ok_or("the pod has no endpoint on this node yet")?;
     if !matches!(pod.phase, Phase::Pending | Phase::Ready | Phase::Running) {
@@ -56,14 +56,14 @@ pub(crate) async fn check_serving(agent: &Agent, pod_uid: &str) -> Result<(), St
         views.push(view.unwrap_or_default());
     }
 
-    check_views(&views)
+    check_views(&views, identity_credentials)
 }
 
 /// Checks the views that the connected supervisors have of one endpoint.
 ///
 /// A supervisor that is shutting down, or that the guest has not reached, gets none of the pod's calls. The others
 /// must all be able to serve them.
-fn check_views(views: &[EndpointView]) -> Result<(), String> {
+fn check_views(views: &[EndpointView], identity_credentials: &[String]) -> Result<(), String> {
     let is_reached =
         |view: &&EndpointView| view.phase != EndpointPhase::Unknown && !view.lacks.contains(&Prerequisite::Guest);
     let used: Vec<_> = views.iter().filter(is_reached).filter(|view| view.reason != PhaseReason::Shutdown).collect();
@@ -71,7 +71,11 @@ fn check_views(views: &[EndpointView]) -> Result<(), String> {
     if let Some(view) = used.iter().find(|view| view.phase != EndpointPhase::Serving) {
         return Err(format!("the pod's endpoint is {} ({}): {}", view.phase, view.reason, view.message));
     }
-    if let Some(need) = used.iter().flat_map(|view| &view.lacks).next() {
+
+    // Until a rule names a credential, a supervisor cannot know that it has no stored value.
+    let is_needed =
+        |need: &&Prerequisite| !matches!(need, Prerequisite::Credential(name) if identity_credentials.contains(name));
+    if let Some(need) = used.iter().flat_map(|view| &view.lacks).find(is_needed) {
         return Err(format!("the pod's supervisor is waiting for {need}; see `kubectl get credentials`"));
     }
 
@@ -107,13 +111,20 @@ mod tests {
         let stopping = view("DRAINING_NOW", "shutdown", &[]);
         let unreached = view("SERVING", "", &["guest"]);
         for other in [serving(), stopping.clone(), unreached.clone()] {
-            assert_eq!(check_views(&[serving(), other]), Ok(()));
+            assert_eq!(check_views(&[serving(), other], &[]), Ok(()));
         }
 
         for other in [view("SVID_READY", "waiting_for_policy", &[]), view("SERVING", "", &["credential:key"])] {
-            assert!(check_views(&[serving(), other]).is_err());
+            assert!(check_views(&[serving(), other], &[]).is_err());
         }
 
-        assert!(check_views(&[stopping, unreached, EndpointView::default()]).is_err());
+        assert!(check_views(&[stopping, unreached, EndpointView::default()], &[]).is_err());
+    }
+
+    #[test]
+    fn ignores_identity_credentials() {
+        let views = [view("SERVING", "", &["credential:mesh"])];
+        assert_eq!(check_views(&views, &["mesh".to_owned()]), Ok(()));
+        assert!(check_views(&views, &["other".to_owned()]).is_err());
     }
 }

@@ -48,8 +48,8 @@ fn rule() -> Value {
         "mcp": object("The allowed MCP messages, with http. Wider rules then do not apply to this server.", mcp),
         "icmp": object("The allowed ICMP messages, with to.protocol icmp.", icmp),
         "upgrade": texts("The allowed HTTP upgrades. Only websocket."),
-        "credential": text("Name of a Credential to inject into the requests to an external host."),
-        "additional_credentials": texts("Further Credentials for the requests. All need the placeholder form."),
+        "credential": text("Name of a Credential for an external host. Only a client certificate works without http."),
+        "additional_credentials": texts("Further Credentials. Several injected ones need the placeholder form."),
         "app_credentials": text("The app's own credentials in requests to an external host: allow, remove or deny."),
         "get_body": text("A body on GET and HEAD requests to an external host: allow or deny."),
         "tls": text("TLS to the destination: originate, passthrough, none or intercept."),
@@ -104,6 +104,7 @@ fn to() -> Value {
         "aliases": texts("For workload: host names that replace its short name. Prefer a Service."),
         "protocol": text("For external and cidr: tcp (the default), udp or icmp."),
         "ca": text("Name of the external CA that issues the external host's certificate."),
+        "spiffe_id": text("The SPIFFE ID that the external host must present instead of its DNS name."),
         "addresses": texts("Private ranges that the external host may resolve to."),
         "via": text("Name of a parent proxy in the supervisor's configuration."),
     })
@@ -133,7 +134,7 @@ pub(crate) fn object(description: &str, properties: Value) -> Value {
     object
 }
 
-fn texts(description: &str) -> Value {
+pub(crate) fn texts(description: &str) -> Value {
     let mut list = typed("array", description);
     list["items"] = json!({"type": "string"});
     list

@@ -9,12 +9,14 @@ use std::sync::Arc;
 use k8s_openapi::ByteString;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
+use nova_engine::data::CredentialEntry;
 use nova_kube_api::credential::{Credential, CredentialSource, CredentialStatus, Declaration};
 use nova_kube_api::names::{CREDENTIAL_SECRET_TYPE, workload_id};
 use nova_kube_api::node_config::{NodeConfig, NodeConfigSpec};
 use nova_kube_api::sealed::{SealContext, SealedCredential};
 use nova_model::MAX_CREDENTIALS;
 use nova_policy::spec::{CredentialSpec, RuleSpec, RulesSpec};
+use nova_proto::ids::SpiffeId;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
@@ -24,6 +26,9 @@ use self::vault::Reading;
 pub(crate) use self::vault::{Vault, VaultOptions, VaultSnapshot};
 use crate::cache::Objects;
 use crate::writes::{Write, ready_condition};
+
+const NEEDS_SPIRE: &str =
+    "tokens need SPIRE, so calls that use this one are denied; set the chart's identity.spire.enabled";
 
 /// The Credentials of one snapshot, by the namespace that they are bound to.
 #[derive(Default)]
@@ -56,6 +61,10 @@ enum Value {
     Missing(String),
     /// This leader has not read it yet, so nodes keep the value from its predecessor.
     Unknown,
+    /// Supervisors derive it from the workload's identity.
+    FromIdentity,
+    /// It is a token, but the controller's own CA issues no JWT-SVIDs.
+    NeedsSpire,
 }
 
 impl Credentials {
@@ -64,11 +73,12 @@ impl Credentials {
         objects: &Objects<Credential>,
         secrets: &Objects<StoredSecret>,
         vault: Option<&VaultSnapshot>,
+        uses_spire: bool,
         now: u64,
     ) -> Self {
         let mut by_namespace: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for object in objects.values() {
-            let (value, outage) = read(object, secrets, vault, now);
+            let (value, outage) = read(object, secrets, vault, uses_spire, now);
             let resolved = Resolved {
                 object: Arc::clone(object),
                 name: object.name_any(),
@@ -102,26 +112,19 @@ impl Credentials {
         })
     }
 
-    /// Checks that a rule verifies its destination as its Credentials say. With another CA, the rule's author could
-    /// pose as the host.
-    pub(crate) fn check_ca(&self, namespace: &str, rule: &RuleSpec) -> Result<(), String> {
-        let mut names = rule.credential.iter().chain(rule.additional_credentials.iter().flatten());
-        names.try_for_each(|name| self.check_credential_ca(namespace, name, rule))
-    }
+    /// Checks that a rule verifies its destination as its Credentials say. With another CA or SPIFFE ID, the rule's
+    /// author could pose as the host.
+    pub(crate) fn check_server(&self, namespace: &str, rule: &RuleSpec) -> Result<(), String> {
+        for name in rule.credential.iter().chain(rule.additional_credentials.iter().flatten()) {
+            let mut candidates = self.0.get(namespace).into_iter().flatten();
+            let Some(credential) = candidates.find(|it| it.name == *name) else { continue };
 
-    fn check_credential_ca(&self, namespace: &str, name: &str, rule: &RuleSpec) -> Result<(), String> {
-        let mut candidates = self.0.get(namespace).into_iter().flatten();
-        let Some(credential) = candidates.find(|it| it.name == name) else { return Ok(()) };
-
-        let ca = &credential.object.spec.ca;
-        if *ca == rule.to.ca {
-            return Ok(());
+            let spec = &credential.object.spec;
+            require_same(name, "ca", spec.ca.as_deref(), rule.to.ca.as_deref())?;
+            require_same(name, "spiffe_id", spec.spiffe_id.as_deref(), rule.to.spiffe_id.as_deref())?;
         }
 
-        match ca {
-            Some(ca) => Err(format!("Credential {name} requires the CA {ca}; set to.ca to it")),
-            None => Err(format!("Credential {name} names no CA; remove to.ca, or ask an administrator to set it")),
-        }
+        Ok(())
     }
 
     /// Lists the credentials of a namespace's pods in `spec`, and adds their values. A value that `live` has is not
@@ -135,11 +138,15 @@ impl Credentials {
         spec: &mut NodeConfigSpec,
     ) {
         let key = live.and_then(|live| live.status.as_ref()?.sealing_key.as_ref());
-        for endpoint in spec.pods.values_mut().map(|pod| &mut pod.endpoint).filter(|it| it.tenant == namespace) {
+        for pod in spec.pods.values_mut().filter(|pod| pod.endpoint.tenant == namespace) {
+            let endpoint = &mut pod.endpoint;
             let candidates = self.0.get(namespace).into_iter().flatten();
             for credential in candidates.filter(|it| it.is_bound_to(&endpoint.workload_id)).take(MAX_CREDENTIALS) {
                 let name = &credential.name;
                 endpoint.credentials.push(name.clone());
+                if credential.object.spec.source.is_none() {
+                    pod.identity_credentials.push(name.clone());
+                }
 
                 let Some(key) = key else { continue };
                 if spec.credentials.contains_key(name) {
@@ -167,7 +174,7 @@ impl Resolved {
     }
 
     fn terms(&self) -> String {
-        json!([self.name, self.object.spec.declaration, self.object.spec.ca]).to_string()
+        json!([self.name, self.object.spec.declaration, self.object.spec.ca, self.object.spec.spiffe_id]).to_string()
     }
 
     fn seal(
@@ -192,7 +199,7 @@ impl Resolved {
                 Some(SealedCredential { origin, version: version.clone(), data })
             }
             Value::Unknown => last.cloned(),
-            Value::Missing(_) => None,
+            Value::Missing(_) | Value::FromIdentity | Value::NeedsSpire => None,
         }
     }
 
@@ -202,6 +209,8 @@ impl Resolved {
             (_, Value::Missing(cause), _) => (false, "Missing", cause.clone()),
             (.., Some(outage)) => (false, "Stale", format!("nodes keep the last value, if any: {}", outage.cause)),
             (_, Value::Present { .. }, _) => (true, "Available", "the value is available".to_owned()),
+            (_, Value::FromIdentity, _) => (true, "Available", "it comes from each workload's identity".to_owned()),
+            (_, Value::NeedsSpire, _) => (false, "NeedsSpire", NEEDS_SPIRE.to_owned()),
             (_, Value::Unknown, _) => return None,
         };
 
@@ -219,7 +228,8 @@ impl Resolved {
 
 /// Returns a rules file with only the declaration of `object`, or the reason why it is invalid.
 pub(crate) fn declare(object: &Credential) -> Result<RulesSpec, String> {
-    let Declaration { form, hosts, header, parameter, body, region, service, owner } = object.spec.declaration.clone();
+    let Declaration { form, hosts, header, parameter, body, region, service, token, owner } =
+        object.spec.declaration.clone();
     let credential = CredentialSpec {
         name: Some(object.name_any()),
         tenant: Some(object.spec.workloads.namespace.clone()),
@@ -232,15 +242,33 @@ pub(crate) fn declare(object: &Credential) -> Result<RulesSpec, String> {
         placeholder: None,
         region,
         service,
+        token,
     };
 
     let spec = RulesSpec { credentials: vec![credential], ..RulesSpec::default() };
-    match nova_policy::rules::validate("", &spec) {
-        Ok(_) => Ok(spec),
-        Err(report) => {
-            let problems: Vec<_> = report.problems.iter().map(|it| format!("{}; {}", it.message, it.remedy)).collect();
-            Err(problems.join(". "))
-        }
+    let declared = nova_policy::rules::validate("", &spec).map_err(|report| {
+        let problems: Vec<_> = report.problems.iter().map(|it| format!("{}; {}", it.message, it.remedy)).collect();
+        problems.join(". ")
+    })?;
+
+    if let Some(id) = &object.spec.spiffe_id {
+        SpiffeId::new(id.as_str()).map_err(|error| format!("spiffe_id: {error}; use the hosts' exact ID"))?;
+    }
+
+    let is_stored = declared.credentials.values().any(CredentialEntry::is_stored);
+    match (is_stored, &object.spec.source) {
+        (true, None) => Err("spec.source is missing; name the Secret or Vault path that holds the value".to_owned()),
+        (false, Some(_)) => Err("an SVID or a token has no stored value; remove spec.source".to_owned()),
+        _ => Ok(spec),
+    }
+}
+
+/// Checks that `key` has the same value in a rule's `to` as in the Credential `name`.
+fn require_same(name: &str, key: &str, required: Option<&str>, written: Option<&str>) -> Result<(), String> {
+    match required {
+        _ if required == written => Ok(()),
+        Some(value) => Err(format!("Credential {name} requires the {key} {value}; set to.{key} to it")),
+        None => Err(format!("Credential {name} has no {key}; remove to.{key}, or ask an administrator to set it")),
     }
 }
 
@@ -249,9 +277,16 @@ fn read(
     object: &Credential,
     secrets: &Objects<StoredSecret>,
     vault: Option<&VaultSnapshot>,
+    uses_spire: bool,
     now: u64,
 ) -> (Value, Option<Outage>) {
-    match &object.spec.source {
+    let Some(source) = &object.spec.source else {
+        let needs_spire = object.spec.declaration.token.is_some() && !uses_spire;
+        let value = if needs_spire { Value::NeedsSpire } else { Value::FromIdentity };
+        return (value, None);
+    };
+
+    match source {
         CredentialSource::Secret { name, key } => (read_secret(object, secrets, name, key.as_deref()), None),
         CredentialSource::Vault { path, key } => match vault {
             Some(vault) => read_vault(object, vault, path, key.as_deref(), now),
@@ -301,8 +336,7 @@ fn read_vault(
 
 /// Takes the Credential's value from `stored`. Error messages start with `location`.
 fn select_value(object: &Credential, location: &str, stored: &StoredSecret, key: Option<&str>) -> Value {
-    let is_aws = object.spec.declaration.form == "sigv4";
-    match stored.value(key, is_aws) {
+    match stored.value(key, &object.spec.declaration.form) {
         Ok(data) => Value::Present { version: stored.version.clone(), data },
         Err(error) => Value::Missing(format!("{location} {error}")),
     }

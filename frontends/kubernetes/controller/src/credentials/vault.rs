@@ -106,7 +106,7 @@ impl Vault {
 
     /// Starts to poll the paths of `credentials`, and returns the results so far.
     pub(crate) fn snapshot(&self, credentials: &Objects<Credential>) -> VaultSnapshot {
-        let paths = credentials.values().filter_map(|credential| match &credential.spec.source {
+        let paths = credentials.values().filter_map(|credential| match credential.spec.source.as_ref()? {
             CredentialSource::Vault { path, .. } => Some(path.clone()),
             CredentialSource::Secret { .. } => None,
         });

@@ -7,9 +7,9 @@ use kube::ResourceExt;
 use nova_kube_api::approval::{Approval, ApprovalStatus};
 use nova_kube_api::policy::{Policy, PolicyStatus};
 use nova_model::TenantSettings;
-use nova_policy::compile::{Excess, excess};
+use nova_policy::compile::{Excess, excess, forbidden_tokens};
 use nova_policy::review::Held;
-use nova_policy::rules::Rule;
+use nova_policy::rules::{Rule, RuleSet};
 use serde_json::Value;
 
 use super::gate::{Findings, Reviewed};
@@ -61,6 +61,7 @@ impl Warnings {
             let ports =
                 if half.is_some() && !settings.ceilings.is_empty() { selector.port_numbers(rule) } else { Vec::new() };
             warnings.add_ceilings(rule, &ports, settings);
+            warnings.add_forbidden_tokens(rule, &reviewed.rules, settings);
 
             let own = warnings.by_policy.entry(rule.file.to_string()).or_default();
             if reviewed.policies.get(&*rule.file).is_some_and(|findings| findings.explained.contains(id)) {
@@ -91,6 +92,18 @@ impl Warnings {
         }
 
         warnings
+    }
+
+    fn add_forbidden_tokens(&mut self, rule: &Rule, set: &RuleSet, settings: &TenantSettings) {
+        for ceiling in &settings.ceilings {
+            for name in forbidden_tokens(rule, set, ceiling) {
+                self.by_policy.entry(rule.file.to_string()).or_default().push(format!(
+                    "rule {}: PolicyCeiling {} forbids the token endpoint of Credential {name}; ask a cluster \
+                     administrator",
+                    rule.entry.id, ceiling.name
+                ));
+            }
+        }
     }
 
     fn add_ceilings(&mut self, rule: &Rule, callee_ports: &[u16], settings: &TenantSettings) {

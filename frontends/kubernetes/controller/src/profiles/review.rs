@@ -172,7 +172,7 @@ fn describe_change(object: &SyscallProfile, live: Option<&Profile>, next: &Profi
         nonce: format!("{}/{}", object.uid().unwrap_or_default(), object.metadata.generation.unwrap_or_default()),
         before: live.map(describe),
         after: describe(next),
-        credential: None,
+        credentials: Default::default(),
         risks,
         waits_for: None,
         refused: None,

@@ -141,7 +141,7 @@ impl NamespaceState {
         let sources = self.sources.update(inputs, |last| {
             definitions.push(("externalCAs".to_owned(), settings.external_cas.clone()));
             let expand = |rule| {
-                credentials.check_ca(&self.name, &rule)?;
+                credentials.check_server(&self.name, &rule)?;
                 service::expand(rule, &self.name, workloads)
             };
             reuse(last, Sources::new(&policies, definitions, &expand))

@@ -126,8 +126,10 @@ impl Reconciler {
 
     /// Queues the namespaces and nodes that a new snapshot affects. `now_ms` is the Unix time in milliseconds.
     pub(crate) fn update(&mut self, cluster: Cluster, now_ms: u64) {
+        let vault = cluster.vault.as_ref();
+        let uses_spire = self.context.settings.uses_spire;
         let credentials =
-            Credentials::resolve(&cluster.credentials, &cluster.secrets, cluster.vault.as_ref(), now_ms / 1000);
+            Credentials::resolve(&cluster.credentials, &cluster.secrets, vault, uses_spire, now_ms / 1000);
         let mut changes = cluster.changes_since(&self.context.cluster);
         changes.node_inputs.extend(credentials.changed_namespaces(&self.context.credentials));
         self.context.cluster = Arc::new(cluster);

@@ -41,6 +41,8 @@ fn admits_policy_before_its_references() {
         json!({"from": {"workload": null, "cidr": "10.0.0.0/8"}}),
         json!({"http": {"paths": ["/"], "literal_paths": true}}),
         json!({"http": {"paths": ["/"]}, "credential": "key", "to": {"ca": "private"}}),
+        json!({"credential": "key"}),
+        json!({"to": {"spiffe_id": "spiffe://example.org/db"}}),
     ] {
         assert_eq!(webhook.rejection("nova.io", "Policy", &policy(&change)), None, "{change}");
     }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use anyhow::{Context, bail, ensure};
 use nova_audit::{DetailCode, Direction, Reason};
 use nova_daemon::audit::LogReader;
-use nova_engine::input::{Input, LOCAL_CA, OrdinaryPod};
+use nova_engine::input::{FilteredContent, Input, LOCAL_CA, OrdinaryPod};
 use nova_local::rules::{grant_rule, slug};
 use nova_local_api::{Destination, Grant, Scheme};
 use nova_model::host::HOST_SERVICE_SUFFIX;
@@ -102,6 +102,10 @@ pub(super) fn propose_rule(
     ensure!(
         event.detail() != Some(DetailCode::NoEndpoints),
         "the Service had no endpoints; start its pods and repeat the call"
+    );
+    ensure!(
+        input.carries().all(|content| content != FilteredContent::AppTls),
+        "a rule for this host adds TLS with a client certificate; let the app send plaintext"
     );
 
     let ends = Ends::of(event, input);

@@ -19,7 +19,8 @@ use crate::testing::{host, path};
 
 const FROM: [&str; 4] = ["workload: x", "workload: '*'", "labels: {env: live}", "labels: {env: test}"];
 const API: &str = "external: api.example.com, port: 443";
-const TO: [&str; 11] = [
+const TO: [&str; 12] = [
+    "external: api.example.com, port: 443, spiffe_id: spiffe://n/api",
     "external: api.example.com, port: 443, addresses: [10.0.0.0/8]",
     "external: api.example.com, port: 443, via: corp",
     "external: '*.example.com', port: 443",
@@ -41,7 +42,18 @@ const REQUESTS: [&str; 7] = [
     "http: {paths: [/a]}, mcp: {tools: [read]}",
     "http: {paths: [/a]}, mcp: {tools: [read, delete]}",
 ];
-const CREDENTIALS: [&str; 4] = ["", "", "credential: stripe-live", "credential: stripe-test"];
+const CERTIFICATE: &str = "credential: mesh";
+const CREDENTIALS: [&str; 6] = [
+    "",
+    "",
+    "credential: stripe-live",
+    "credential: stripe-test",
+    CERTIFICATE,
+    "credential: mesh, additional_credentials: [jwt]",
+];
+const IDENTITY_CREDENTIALS: &str = "
+  - {name: mesh, tenant: t, form: svid, hosts: [api.example.com], owner: o}
+  - {name: jwt, tenant: t, form: bearer, hosts: [api.example.com], owner: o, token: {audience: a}}";
 const FILTERS: [&str; 5] = ["", "", "app_credentials: deny", "app_credentials: remove", "get_body: deny"];
 const TLS: [&str; 4] = ["", "", "tls: intercept", "tls: none"];
 const TENANT_SETTINGS: [&str; 6] = [
@@ -98,6 +110,12 @@ impl RandomRule {
             keys.extend((is_exact || self.filter != "app_credentials: deny").then_some(self.filter));
             keys.extend((!self.to.contains("'*'") || self.tls != "tls: intercept").then_some(self.tls));
         }
+        if self.to.starts_with(API) && self.requests.is_empty() && !self.credential.is_empty() {
+            keys.push(CERTIFICATE);
+        }
+        if self.to.contains("spiffe_id") {
+            keys.retain(|key| *key != "tls: none");
+        }
         if self.to.contains("port: web") && !self.requests.is_empty() && self.tls == "tls: intercept" {
             keys.push(self.tls);
         }
@@ -142,7 +160,7 @@ endpoints:
         );
 
         let (header, _) = BASE.split_once("\nrules:").unwrap();
-        let header = header.replacen("form: bearer", "form: header, header: x-account", 1);
+        let header = header.replacen("form: bearer", "form: header, header: x-account", 1) + IDENTITY_CREDENTIALS;
         Spec { rules: format!("{header}\nrules: [{}]", risk::join(self.rules.iter().map(RandomRule::text))), workloads }
     }
 
@@ -199,6 +217,7 @@ fn calls() -> Vec<Input> {
         calls.push(request("GET", "/a").carrying(FilteredContent::GetBody));
         calls.push(request("GET", "/a").with_upgrade("websocket"));
         calls.extend([request("GET", "/a%2Fb"), pair.opaque(), pair.connect()]);
+        calls.push(pair.opaque().carrying(FilteredContent::AppTls));
     }
 
     calls
@@ -223,7 +242,8 @@ fn access_over_tls(data: &NodeData, call: &Input) -> Option<Access> {
         return access(data, call);
     }
 
-    access(data, &call.opaque()).filter(|tunnel| !matches!(tunnel.target, Some(EgressTarget::Workload { .. })))
+    let stream = call.opaque().carrying(FilteredContent::AppTls);
+    access(data, &stream).filter(|tunnel| !matches!(tunnel.target, Some(EgressTarget::Workload { .. })))
 }
 
 /// Returns whether the API can get the app's own key with `call`, in the header that only `stripe-live` declares.
@@ -259,7 +279,11 @@ fn widening(old: Option<&Access>, new: &Access, had_any_bytes: bool) -> Option<&
         return Some("another destination");
     };
 
-    if addresses.len() > old_addresses.len() {
+    let new_target = new.target.as_ref()?;
+    let old_target = old.target.as_ref()?;
+    if new_target.additional_credentials().len() > old_target.additional_credentials().len() {
+        Some("a further credential")
+    } else if addresses.len() > old_addresses.len() {
         Some("private addresses")
     } else if old.would_deny || new.would_deny {
         // Audit mode allows the call whichever rule lends it the remaining settings.
@@ -268,6 +292,8 @@ fn widening(old: Option<&Access>, new: &Access, had_any_bytes: bool) -> Option<&
         Some("another route")
     } else if had_any_bytes {
         None
+    } else if new_target.spiffe_id() != old_target.spiffe_id() {
+        Some("another server")
     } else if *tls == UpstreamTls::None && *old_tls == UpstreamTls::Originate {
         Some("plaintext")
     } else {
@@ -336,6 +362,13 @@ proptest! {
         for call in CALLS.iter() {
             let Some(new) = access(&published, call) else { continue };
             let had_any_bytes = access(&approved, &call.opaque()).is_some_and(|tunnel| !tunnel.would_deny);
+
+            // Without its certificate, a TCP rule wraps the app's TLS in its own, like any other bytes.
+            let is_wrapped = new.target.as_ref().is_some_and(EgressTarget::originates_tls);
+            if had_any_bytes && is_wrapped && call.carries().eq([FilteredContent::AppTls]) {
+                continue;
+            }
+
             prop_assert_eq!(widening(access(&approved, call).as_ref(), &new, had_any_bytes), None, "{:?}", call);
             prop_assert!(!forwards_custom_key(&published, call) || forwards_custom_key(&approved, call), "{call:?}");
         }

@@ -10,6 +10,7 @@ mod additive;
 mod approval;
 mod bypasses;
 mod custom_names;
+mod identity;
 mod isolation;
 mod objects;
 mod ports;

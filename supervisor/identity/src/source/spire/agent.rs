@@ -87,10 +87,7 @@ impl AgentClient {
         Ok(self.client.clone().subscribe_to_jwt_bundles(SubscribeToJwtBundlesRequest {}).await?.into_inner())
     }
 
-    /// Fetches the supervisor's own JWT-SVIDs.
-    pub(super) async fn fetch_own_tokens(&self, audience: &str) -> Result<Vec<Jwtsvid>, Status> {
-        let pid = i32::try_from(std::process::id()).unwrap_or_default();
-        let request = FetchJwtsviDsRequest { audience: vec![audience.to_owned()], selectors: Vec::new(), pid };
+    pub(super) async fn fetch_tokens(&self, request: FetchJwtsviDsRequest) -> Result<Vec<Jwtsvid>, Status> {
         Ok(self.client.clone().fetch_jwtsvi_ds(request).await?.into_inner().svids)
     }
 }

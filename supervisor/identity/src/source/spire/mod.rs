@@ -29,8 +29,8 @@ use zeroize::Zeroizing;
 use self::agent::AgentClient;
 use self::bundles::BundleStore;
 use crate::{
-    IdentityError, IdentityRequest, IdentitySource, OwnTokenError, Subscription, SvidState, TokenKeys, TrustBundles,
-    TrustDomain,
+    IdentityError, IdentityRequest, IdentitySource, JwtSvid, JwtSvidError, Subscription, SvidState, TokenKeys,
+    TrustBundles, TrustDomain,
 };
 
 /// Timeouts and intervals of the SPIRE source. Production uses the defaults.
@@ -77,7 +77,12 @@ pub struct SpireSource {
 /// A command for the source's thread.
 enum Command {
     Svid(IdentityRequest, watch::Sender<SvidState>),
-    Token(String, oneshot::Sender<Result<Zeroizing<String>, OwnTokenError>>),
+    OwnToken(String, oneshot::Sender<Result<Zeroizing<String>, JwtSvidError>>),
+    WorkloadToken {
+        request: IdentityRequest,
+        audience: String,
+        reply_tx: oneshot::Sender<Result<JwtSvid, JwtSvidError>>,
+    },
 }
 
 impl SpireSource {
@@ -142,10 +147,20 @@ impl IdentitySource for SpireSource {
         Some(TokenKeys::Pushed(self.bundles.token_keys()))
     }
 
-    fn fetch_own_token(&self, audience: &str) -> BoxFuture<'_, Result<Zeroizing<String>, OwnTokenError>> {
+    fn fetch_own_token(&self, audience: &str) -> BoxFuture<'_, Result<Zeroizing<String>, JwtSvidError>> {
         let (reply_tx, token_rx) = oneshot::channel();
-        let _closed = self.command_tx.send(Command::Token(audience.to_owned(), reply_tx));
-        async { token_rx.await.unwrap_or(Err(OwnTokenError::Stopped)) }.boxed()
+        let _closed = self.command_tx.send(Command::OwnToken(audience.to_owned(), reply_tx));
+        async { token_rx.await.unwrap_or(Err(JwtSvidError::Stopped)) }.boxed()
+    }
+
+    fn fetch_workload_token(
+        &self,
+        request: IdentityRequest,
+        audience: &str,
+    ) -> BoxFuture<'_, Result<JwtSvid, JwtSvidError>> {
+        let (reply_tx, token_rx) = oneshot::channel();
+        let _closed = self.command_tx.send(Command::WorkloadToken { request, audience: audience.to_owned(), reply_tx });
+        async { token_rx.await.unwrap_or(Err(JwtSvidError::Stopped)) }.boxed()
     }
 }
 
@@ -168,10 +183,18 @@ async fn serve(
                     let watcher = svids::SvidWatcher::new(&agent, &config, &bundles, request, state);
                     tasks.spawn(watcher.run());
                 }
-                Some(Command::Token(audience, reply_tx)) => {
+                Some(Command::OwnToken(audience, reply_tx)) => {
                     let agent = Arc::clone(&agent);
                     let config = Arc::clone(&config);
-                    tasks.spawn(async move { drop(reply_tx.send(token::fetch(&agent, &config, &audience).await)) });
+                    tasks.spawn(async move { drop(reply_tx.send(token::fetch_own(&agent, &config, &audience).await)) });
+                }
+                Some(Command::WorkloadToken { request, audience, reply_tx }) => {
+                    let agent = Arc::clone(&agent);
+                    let config = Arc::clone(&config);
+                    tasks.spawn(async move {
+                        let result = token::fetch_for_workload(&agent, &config, &request, &audience).await;
+                        drop(reply_tx.send(result));
+                    });
                 }
                 None => return,
             },

@@ -43,7 +43,7 @@ pub enum ExpectedTls<'a> {
     /// A ClientHello for `host`, or for the `ExternalName` Service that leads to it, by its full or single-label name.
     /// Other forms, such as `<service>.<namespace>`, could be the name of another site on the same server.
     NameOrService { host: &'a str, service: &'a str, is_optional: bool },
-    /// None, because the callee's supervisor parses the stream as HTTP.
+    /// None, because the callee's supervisor parses the stream as HTTP, or the rule adds TLS with a client certificate.
     NoTls,
     /// Any, because the rule grants an IP address, a Service or a workload's `tcp` port.
     Any,

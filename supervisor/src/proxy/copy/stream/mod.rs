@@ -32,6 +32,7 @@ use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::limits::flow::Flow;
 use crate::net::stream::Stream;
+use crate::tls::is_certificate_rejection;
 
 /// Uses a quarter of the CPU per byte of Tokio's 8 KiB default, and larger buffers are no faster. With the frame
 /// header, it totals 64 KiB.
@@ -149,6 +150,7 @@ fn close_reason(result: &io::Result<()>) -> Reason {
     match result {
         Ok(()) => Reason::Done,
         Err(error) if error.kind() == io::ErrorKind::TimedOut => Reason::IdleTimeout,
+        Err(error) if is_certificate_rejection(error) => Reason::UpstreamIdentity,
         Err(_) => Reason::Reset,
     }
 }

@@ -178,7 +178,7 @@ impl ProxySide for Connection {
         }
     }
 
-    async fn process_body(
+    async fn complete_injection(
         &self,
         permit: &Permit,
         forward: ForwardRequest,

@@ -167,7 +167,7 @@ impl Connection {
             }
         };
 
-        let secret = head.as_hyper_mut().and_then(|head| credential::prepare_leak_check(&permit, head));
+        let secret = head.as_hyper_mut().and_then(|head| credential::prepare_leak_check(permit.credentials(), head));
         let pool = self.guest.egress.dialer.pool(&permit, &self.guest.endpoint, protocol, self.limits.response_head);
         let pool = self.sessions.select(pool, head.headers());
 
@@ -361,7 +361,7 @@ impl Connection {
 
 /// Returns whether a request with this permit is more than the direct path can forward.
 fn needs_hyper(permit: &Permit, protocol: UpstreamProtocol) -> bool {
-    protocol != UpstreamProtocol::Http1 || !permit.credentials().is_empty() || filter::applies_to(permit)
+    protocol != UpstreamProtocol::Http1 || permit.has_credentials() || filter::applies_to(permit)
 }
 
 /// Error message for a request whose only authority is the socket path.

@@ -5,8 +5,10 @@
 //!                     \-> the most specific rule inspects: decide(connect), no dial   -> Inspected
 //! run   Opaque:    check the first bytes, then copy everything under the one permit
 //!       Inspected: authorize each HTTP request, also inside intercepted TLS; reopen as Opaque for other bytes
+//!       Undecided: reopen as Opaque, with a client certificate unless the app starts its own TLS
 //! ```
 
+mod certificate;
 mod inspected;
 mod opaque;
 mod reject;
@@ -22,6 +24,7 @@ use nova_model::Dependency;
 use nova_model::host::Host;
 use tracing::Instrument;
 
+use self::certificate::CompetingRule;
 pub(super) use self::inspected::is_intercepted;
 use super::GuestConnection;
 use super::route::authorized;
@@ -35,6 +38,9 @@ pub(super) enum OpenTunnel {
     Opaque { permit: Permit, upstream: Stream },
     /// Covered by a rule with an `http` block. Each request is authorized separately, and nothing has been dialed yet.
     Inspected { destination: TunnelTarget, to_workload: bool, intercept: bool },
+    /// Covered by a TCP rule with a client certificate, and by a rule that passes the app's own TLS. The first bytes
+    /// choose between them, so nothing has been dialed yet.
+    Undecided(TunnelTarget),
 }
 
 /// The destination of the requests inside a tunnel.
@@ -67,7 +73,7 @@ pub(super) async fn open(
 
 async fn open_target(
     guest: &GuestConnection,
-    mut destination: TunnelTarget,
+    destination: TunnelTarget,
     record: &mut Record,
 ) -> Result<OpenTunnel, Reason> {
     let host = &destination.host;
@@ -79,7 +85,15 @@ async fn open_target(
     let decider = &guest.egress.decider;
 
     let input = Input::egress_connect(Arc::clone(&guest.workload), callee, callee_port);
-    let mut to_workload = match decider.decide(input.opaque(), record) {
+    match certificate::competing_rule(guest, &input) {
+        Some(CompetingRule::Inspecting) => return open_inspected(guest, destination, input, false, record),
+        Some(CompetingRule::Passthrough) if !destination.is_upgraded() => {
+            return decider.decide(input, record).map(|_| OpenTunnel::Undecided(destination));
+        }
+        _ => {}
+    }
+
+    let to_workload = match decider.decide(input.opaque(), record) {
         Ok(permit) if needs_inspection(&permit, &destination) => {
             matches!(permit.target(), Some(EgressTarget::Workload { .. }))
         }
@@ -95,10 +109,22 @@ async fn open_target(
         }
     };
 
+    open_inspected(guest, destination, input, to_workload, record)
+}
+
+fn open_inspected(
+    guest: &GuestConnection,
+    mut destination: TunnelTarget,
+    input: Input,
+    mut to_workload: bool,
+    record: &mut Record,
+) -> Result<OpenTunnel, Reason> {
     // This permit is never used to dial. Each inner request needs its own.
-    let connect_permit = decider.decide(input, record)?;
+    let connect_permit = guest.egress.decider.decide(input, record)?;
     let policy = connect_permit.policy().ok_or(Reason::NoPolicy)?;
 
+    let callee = connect_permit.input().host().ok_or(Reason::BadDestination)?;
+    let callee_port = connect_permit.input().dest_port().ok_or(Reason::BadDestination)?;
     for (_, target) in policy.egress_targets(&guest.subject, callee, callee_port) {
         to_workload |= matches!(target, EgressTarget::Workload { .. });
     }
@@ -128,21 +154,50 @@ fn needs_inspection(permit: &Permit, destination: &TunnelTarget) -> bool {
     }
 }
 
-/// Returns a permit to copy the bytes of an inspected tunnel unread, if a wider rule or audit mode allows that.
-fn opaque_permit(guest: &GuestConnection, target: &TunnelTarget, record: &mut Record) -> Option<Permit> {
-    let port = target.dialed_port();
-    let route = guest.with_router(false, |router| router.route(&target.host, port));
-    let (callee, callee_port) = authorized(route.as_ref(), &target.host, port);
+/// Returns whether a wider rule or audit mode allows copying the bytes of an inspected tunnel unread.
+fn allows_opaque(guest: &GuestConnection, target: &TunnelTarget, first_bytes: &[u8]) -> bool {
+    let port = opaque_port(guest, target, first_bytes);
+    let input = routed_input(guest, &target.host, port, first_bytes);
+    guest.egress.decider.would_allow(guest.spec.pod_uid.as_str(), input)
+}
 
-    let decider = &guest.egress.decider;
-    let input = Input::egress_opaque(Arc::clone(&guest.workload), callee, callee_port);
-    if !decider.would_allow(guest.spec.pod_uid.as_str(), input.clone()) {
-        return None;
+/// Returns the port for opaque bytes. An upgraded tunnel returns to port 80, unless a rule adds TLS to those bytes too.
+fn opaque_port(guest: &GuestConnection, target: &TunnelTarget, first_bytes: &[u8]) -> u16 {
+    if !target.is_upgraded() {
+        return target.port;
     }
 
-    record.set_upgraded(false);
-    let route = guest.route(&target.host, port, false, record);
-    decider.decide(input, record).ok().map(|permit| permit.with_route(route))
+    let input = routed_input(guest, &target.host, target.port, first_bytes);
+    let adds_tls = guest.egress.decider.would_originate_tls(guest.spec.pod_uid.as_str(), &input);
+    if adds_tls { target.port } else { target.dialed_port() }
+}
+
+fn routed_input(guest: &GuestConnection, host: &Host, port: u16, first_bytes: &[u8]) -> Input {
+    let route = guest.with_router(false, |router| router.route(host, port));
+    let (callee, callee_port) = authorized(route.as_ref(), host, port);
+    certificate::opaque_input(guest, callee, callee_port, first_bytes)
+}
+
+/// Authorizes, dials and runs a tunnel whose first bytes have shown that it is opaque.
+async fn reopen_as_opaque(guest: &GuestConnection, target: &TunnelTarget, client: PrefixedStream, mut record: Record) {
+    let port = opaque_port(guest, target, client.prefix());
+    record.set_upgraded(port != target.dialed_port());
+    let route = guest.route(&target.host, port, false, &mut record);
+    let (callee, callee_port) = authorized(route.as_deref(), &target.host, port);
+
+    let input = certificate::opaque_input(guest, callee, callee_port, client.prefix());
+    let opened = match guest.egress.decider.decide(input, &mut record) {
+        Ok(permit) => dial(guest, permit.with_route(route), &mut record).await,
+        Err(reason) => {
+            guest.throttle_denial().await;
+            Err(reason)
+        }
+    };
+
+    match opened {
+        Ok(opened) => drop(Box::pin(run(guest, opened, client, record)).await),
+        Err(reason) => reject::close_with_error(client.into_parts().1, reason, &mut record).await,
+    }
 }
 
 async fn dial(guest: &GuestConnection, permit: Permit, record: &mut Record) -> Result<OpenTunnel, Reason> {
@@ -203,18 +258,17 @@ pub(super) async fn run(
             opaque::run(guest, permit, upstream, client, record).await;
             None
         }
+        OpenTunnel::Undecided(destination) => {
+            let client = certificate::wait_for_client_hello(client, &mut record).await?;
+            Box::pin(reopen_as_opaque(guest, &destination, client, record)).await;
+            None
+        }
         OpenTunnel::Inspected { destination, to_workload, intercept } => {
             let client = inspected::read_first_bytes(guest, client, &mut record).await?;
 
             let is_readable = if inspected::is_tls(&client) { intercept } else { inspected::may_be_http(&client) };
-            if !is_readable
-                && !to_workload
-                && let Some(permit) = opaque_permit(guest, &destination, &mut record)
-            {
-                match Box::pin(dial(guest, permit, &mut record)).await {
-                    Ok(opened) => return Box::pin(run(guest, opened, client, record)).await,
-                    Err(reason) => reject::close_with_error(client.into_parts().1, reason, &mut record).await,
-                }
+            if !is_readable && !to_workload && allows_opaque(guest, &destination, client.prefix()) {
+                Box::pin(reopen_as_opaque(guest, &destination, client, record)).await;
                 return None;
             }
 

@@ -6,7 +6,7 @@ use nova_model::host::Host;
 
 use super::reject::close_with_error;
 use super::sni_check::{OpeningError, TunnelOpening};
-use crate::audit::Record;
+use crate::audit::{Entry, Record};
 use crate::authz::{Permit, until_revoked};
 use crate::conn::CloseWatcher;
 use crate::limits::flow::Flow;
@@ -14,7 +14,7 @@ use crate::net::stream::{PrefixedStream, Stream};
 use crate::protocol::client_hello::{ExpectedTls, SniError};
 use crate::proxy::copy::{CopyLimits, copy_bidirectional};
 use crate::proxy::egress::GuestConnection;
-use crate::tls::until_distrusted;
+use crate::tls::{Callee, until_distrusted};
 
 pub(super) async fn run(
     guest: &GuestConnection,
@@ -24,6 +24,10 @@ pub(super) async fn run(
     mut record: Record,
 ) {
     let mut close_watcher = CloseWatcher::new(&guest.endpoint, &guest.egress.policy);
+    if let Some(certificate) = permit.certificate() {
+        record.mark_injected(certificate.name());
+    }
+
     record.write_open();
     let limits = CopyLimits::new(&guest.endpoint, &guest.spec, Flow::FromGuest);
 
@@ -46,10 +50,9 @@ pub(super) async fn run(
     record.add_bytes(opening.from_caller, opening.to_caller);
     match checked {
         Ok(()) => {}
-        Err(OpeningError::Rejected(violation)) => return reject(guest, opening, violation, record).await,
+        Err(OpeningError::Rejected(violation)) => return reject(guest, &permit, opening, violation, record).await,
         Err(OpeningError::Closed(reason)) => {
-            guest.set_close_reason(reason);
-            record.set_close_reason(reason);
+            record_close(guest, reason, callee.as_deref(), &mut record);
             tokio::join!(opening.caller.stream.abort(), opening.callee.stream.abort());
             return;
         }
@@ -59,14 +62,25 @@ pub(super) async fn run(
     let outcome =
         copy_bidirectional(opening.caller, opening.callee, limits, until_terminated(&mut close_watcher)).await;
     record.add_bytes(outcome.from_caller, outcome.to_caller);
-    record.set_close_reason(outcome.close);
-    guest.set_close_reason(outcome.close);
+    record_close(guest, outcome.close, callee.as_deref(), &mut record);
+}
+
+fn record_close(guest: &GuestConnection, reason: Reason, callee: Option<&Callee>, record: &mut Entry) {
+    guest.set_close_reason(reason);
+    record.set_close_reason(reason);
+
+    // In TLS 1.3, a server rejects the client's certificate when the tunnel is already open.
+    if reason == Reason::UpstreamIdentity && !callee.is_some_and(Callee::is_distrusted) {
+        record.fail(reason);
+        record.set_detail(DetailCode::RefusedByPeer);
+    }
 }
 
 fn expected_tls<'p>(guest: &GuestConnection, permit: &'p Permit) -> ExpectedTls<'p> {
     let host = permit.input().host().map_or("", Host::as_str);
     let is_address = permit.input().host().is_some_and(|host| host.address().is_some());
     match permit.target() {
+        _ if permit.certificate().is_some() => ExpectedTls::NoTls,
         Some(EgressTarget::Workload { port, .. }) if has_opaque_replica(guest, permit, *port) => ExpectedTls::Any,
         Some(EgressTarget::Workload { .. }) => ExpectedTls::NoTls,
         Some(EgressTarget::Cidr { .. }) => ExpectedTls::Any,
@@ -96,8 +110,12 @@ fn has_opaque_replica(guest: &GuestConnection, permit: &Permit, port: u16) -> bo
 }
 
 /// Records the violation, sends the client an error, and closes both sides.
-async fn reject(guest: &GuestConnection, opening: TunnelOpening, violation: SniError, record: Record) {
-    let reason = if violation == SniError::UnexpectedTls { Reason::AppTlsToWorkload } else { Reason::SniMismatch };
+async fn reject(guest: &GuestConnection, permit: &Permit, opening: TunnelOpening, violation: SniError, record: Record) {
+    let reason = match violation {
+        SniError::UnexpectedTls if permit.certificate().is_some() => Reason::NeedsOpaqueGrant,
+        SniError::UnexpectedTls => Reason::AppTlsToWorkload,
+        _ => Reason::SniMismatch,
+    };
     guest.set_close_reason(reason);
     let mut record = record.after_attempt(opening.from_caller > 0);
     record.reject(reason);

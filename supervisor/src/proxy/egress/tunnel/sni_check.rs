@@ -13,6 +13,7 @@ use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::net::stream::{PrefixedStream, Stream, write_and_flush};
 use crate::protocol::client_hello::{ExpectedTls, SniError, SniTracker};
 use crate::proxy::copy::{CopyLimits, CopySide};
+use crate::tls::is_certificate_rejection;
 
 /// How long to withhold a likely ClientHello prefix while waiting for the rest, so that the upstream normally sees no
 /// part of a rejected one. It is then forwarded, in case it is a complete message of another protocol.
@@ -101,7 +102,7 @@ impl From<SniError> for OpeningError {
 impl From<io::Error> for OpeningError {
     fn from(error: io::Error) -> Self {
         log_cause!(&error, "tunnel failed");
-        Self::Closed(Reason::Reset)
+        Self::Closed(if is_certificate_rejection(&error) { Reason::UpstreamIdentity } else { Reason::Reset })
     }
 }
 

@@ -10,6 +10,8 @@ use nova_e2e::lab::artifacts::Artifacts;
 use nova_testkit::programs::installed;
 use serde_json::{Value, json};
 
+use crate::examples::code_blocks;
+
 const VALUES: &str = "--set runc.enabled=true,identity.lifetime=10m --set-file vault.ca=/run/vault/vault-ca.pem \
                       --set vault.address=https://127.0.0.1:8200,vault.role=nova,vault.refresh=1s,vault.maxStale=10s";
 
@@ -38,7 +40,7 @@ fn secrets_reach_only_their_nodes() -> anyhow::Result<()> {
         wait_until("the agent has published its key", || cluster.kubectl(&patch))?;
     }
 
-    let cases = [signs_only_for_local_pods, delivers_secret, follows_vault, refuses_invalid_keys];
+    let cases = [signs_only_for_local_pods, delivers_secret, follows_vault, follows_guide, refuses_invalid_keys];
     cases.into_iter().try_for_each(|case| case(&cluster)).with_context(|| cluster.log("controller-0"))?;
     let written = cluster.kubectl("get nodeconfigs,credentials,events -A -o json")? + &cluster.log("controller-0");
     ensure!(!written.contains("s3cret") && !written.contains(&STANDARD.encode("s3cret")), "a value leaked");
@@ -74,8 +76,7 @@ fn signs_only_for_local_pods(cluster: &Cluster) -> anyhow::Result<()> {
         r#"{{"manager":"a","operation":"Update","apiVersion":"certificates.k8s.io/v1","fieldsType":"FieldsV1","fieldsV1":{fields}}}"#
     );
     cluster.kubectl(&format!(r#"patch csr deep --type=merge -p {{"metadata":{{"managedFields":[{entry}]}}}}"#))?;
-    cluster.stop_controller(0)?;
-    cluster.start_controller(0, &[])?;
+    restart_controller(cluster)?;
     let chain = request("own", &agent, "shop/web")?["certificate"].take();
     fs::write(cluster.path("/run/svid.pem"), STANDARD.decode(chain.as_str().context("the request was denied")?)?)?;
 
@@ -149,6 +150,63 @@ fn follows_vault(cluster: &Cluster) -> anyhow::Result<()> {
     let events = cluster.kubectl("events -A --for=credential/key")?;
     ensure!(events.contains("Stale") && events.contains("has expired"), "{events}");
     Ok(())
+}
+
+/// Runs the guide's sections on client certificates and tokens, with the pod `web` as its workload.
+fn follows_guide(cluster: &Cluster) -> anyhow::Result<()> {
+    let page = crate::source::document("docs/kubernetes/credentials.md").replace("checkout", "web");
+    let (_, sections) = page.split_once("## Present a client certificate").context("the section is missing")?;
+    let manifests = code_blocks(sections, "yaml").join("---\n");
+
+    let setup = format!(
+        "mkdir /run/guide; cd /run/guide; ln -s '{}/deploy' .
+         for name in client partner-ca; do
+             openssl req -x509 -newkey ed25519 -nodes -subj /CN=$name -keyout $name.key -out $name.crt
+         done\n",
+        nova_testkit::workspace_root().display()
+    );
+    cluster.on("control", &(setup + &code_blocks(sections, "sh").concat()))?;
+    restart_controller(cluster)?;
+    wait_until("the manifests are admitted", || cluster.apply(&manifests))?;
+
+    wait_credential(cluster, "bank", "Available", true)?;
+    wait_credential(cluster, "partner", "Available", false)?;
+    wait_credential(cluster, "billing", "NeedsSpire", false)?;
+    for name in ["bank", "partner", "billing"] {
+        wait_warnings(cluster, name, None)?;
+    }
+
+    let pods = cluster.get("nodeconfig node-1")?["spec"]["pods"].to_string();
+    ensure!(pods.contains(r#""identityCredentials":["billing","partner"]"#), "{pods}");
+
+    let typo = cluster.apply(manifests.replace("scope:", "scopes:")).err().context("an unknown key was admitted")?;
+    ensure!(format!("{typo:#}").contains("unknown key"), "{typo:#}");
+
+    let spec = json!({"namespaceSelector": {}, "deny": [{"external": "auth.example.com"}]});
+    cluster.apply(
+        json!({"apiVersion": "nova.io/v1alpha1", "kind": "PolicyCeiling", "metadata": {"name": "c"}, "spec": spec}),
+    )?;
+    wait_warnings(cluster, "billing", Some("forbids the token endpoint of Credential billing"))?;
+
+    cluster.install_chart("--reuse-values --set identity.spire.enabled=true,identity.spire.register=false")?;
+    restart_controller(cluster)?;
+    wait_credential(cluster, "billing", "Available", false).map(drop)
+}
+
+fn restart_controller(cluster: &Cluster) -> anyhow::Result<()> {
+    cluster.stop_controller(0)?;
+    cluster.start_controller(0, &[])
+}
+
+/// Waits until a Policy of `shop` is active, and has the `expected` warning or none.
+fn wait_warnings(cluster: &Cluster, name: &str, expected: Option<&str>) -> anyhow::Result<()> {
+    wait_until(&format!("Policy {name} is active"), || {
+        let status = cluster.get(&format!("policy {name} -n shop"))?["status"].take();
+        let warning = &status["warnings"][0];
+        let is_expected = expected.map_or(warning.is_null(), |text| warning.to_string().contains(text));
+        ensure!(status["state"] == "Active" && is_expected, "{status}");
+        Ok(())
+    })
 }
 
 fn refuses_invalid_keys(cluster: &Cluster) -> anyhow::Result<()> {

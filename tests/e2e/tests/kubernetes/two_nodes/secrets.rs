@@ -1,9 +1,9 @@
-//! Credential injection, SVID renewal under load, and SPIRE as the issuer.
+//! Credential injection, client certificates, SVID renewal under load, and SPIRE as the issuer.
 
 use anyhow::{Context, ensure};
 use nova_e2e::kubernetes::{Cluster, NAMESPACE, NODES, scripts_dir, wait_until};
 use nova_e2e::lab::artifacts::Artifacts;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::agent::{FIRST_CALLS, Site};
 use super::{query, release};
@@ -18,7 +18,7 @@ pub(super) fn inject_credential(cluster: &Cluster) -> anyhow::Result<()> {
     let ca = cluster.on("control", &format!("sed '1,/END CERT/d' {}", pki.display()))?;
     std::fs::write(
         cluster.path("/run/cas.json"),
-        json!({"externalCAs": [{"name": "cluster", "pem": ca}]}).to_string(),
+        json!({"externalCAs": [{"name": "cluster", "pem": ca}, create_partner_ca(cluster)?]}).to_string(),
     )?;
 
     cluster.install_chart("--reuse-values --values /run/cas.json")?;
@@ -78,8 +78,46 @@ pub(super) fn inject_credential(cluster: &Cluster) -> anyhow::Result<()> {
             Ok(())
         })?;
 
-        cluster.kubectl(&format!("delete secret api -n {NAMESPACE}")).map(drop)
+        cluster.kubectl(&format!("delete secret api -n {NAMESPACE}"))?;
+        call_partner(site, "client-1", json!({"form": "svid"}), json!({}))
     })
+}
+
+/// Creates the self-signed certificate of `partner.lab.test`, and returns its entry of `externalCAs`.
+fn create_partner_ca(cluster: &Cluster) -> anyhow::Result<Value> {
+    let key = rcgen::KeyPair::generate()?;
+    let certificate = rcgen::CertificateParams::new(["partner.lab.test".to_owned()])?.self_signed(&key)?.pem();
+    std::fs::write(cluster.path("/run/partner.pem"), key.serialize_pem() + &certificate)?;
+    Ok(json!({"name": "partner", "pem": certificate}))
+}
+
+/// Completes `credential` and `rule` for `partner.lab.test`, and checks that the server learns the ID of `client`.
+fn call_partner(site: &Site<'_>, client: &str, mut credential: Value, mut rule: Value) -> anyhow::Result<()> {
+    let Site { cluster, namespace } = *site;
+    let roots =
+        cluster.kubectl(&format!(r"get configmap nova-trust -n {NAMESPACE} -o jsonpath={{.data.bundle\.pem}}"))?;
+    std::fs::write(cluster.path("/run/partner-clients.pem"), roots)?;
+    cluster.start_program("partner", ["python3", "-c", include_str!("apps/partner.py")])?;
+
+    credential["hosts"] = json!(["partner.lab.test"]);
+    credential["ca"] = json!("partner");
+    credential["workloads"] = json!({"namespace": namespace, "serviceAccounts": [client]});
+    site.apply("nova.io/v1alpha1", "Credential", json!({"name": "partner"}), credential)?;
+
+    rule["from"] = json!({"workload": client});
+    rule["to"] = json!({"external": "partner.lab.test", "port": 7443, "ca": "partner", "addresses": ["10.88.0.1/32"]});
+    rule["credential"] = json!("partner");
+    site.apply("nova.io/v1alpha1", "Policy", json!({"name": "partner"}), json!({"rules": [rule]}))?;
+
+    let result = wait_until("the partner sees the client's identity", || {
+        let response = cluster.exec(namespace, client, "wget -q -O - http://partner.lab.test:7443")?;
+        ensure!(response.contains(&format!("spiffe://cluster.local/t/{namespace}/w/{client}")), "{response}");
+        Ok(())
+    });
+
+    cluster.kubectl("delete credential partner")?;
+    let stopped = cluster.stop_program("partner");
+    result.and(stopped).with_context(|| cluster.log("partner"))
 }
 
 /// Calls without pause until the first SVIDs of both sides have expired.
@@ -138,22 +176,31 @@ pub(super) fn use_spire(cluster: &Cluster) -> anyhow::Result<()> {
          register /nova/supervisor unix:uid:0",
     )?;
 
-    let values = r#"--set identity.spire.enabled=true,identity.spire.register=false
+    let cas = json!({"externalCAs": [create_partner_ca(cluster)?]});
+    std::fs::write(cluster.path("/run/cas.json"), cas.to_string())?;
+
+    let values = r#"--values /run/cas.json --set identity.spire.enabled=true,identity.spire.register=false
                     --set identity.spire.adminSocket=/run/spire/private/admin.sock --set node.nodeSelector.kubernetes\.io/hostname=node-1"#;
     let result = with_values(cluster, values, || {
         cluster.kubectl("create namespace spire")?;
         let site = Site { cluster, namespace: "spire" };
-        let start = |name: &str, script: &str| {
-            site.pod(name, NODES[0], "shared", script)?;
+        let start = |name: &str, isolation: &str, script: &str| {
+            site.pod(name, NODES[0], isolation, script)?;
             let uid = query(cluster, &format!("pod {name} -n spire"), ".metadata.uid")?.concat();
             spire(&format!("register /t/spire/w/{name} k8s:pod-uid:{uid}"))
         };
 
-        start("server", super::agent::SERVER)?;
+        start("server", "shared", super::agent::SERVER)?;
         site.expose("server", 8080)?;
         site.wait_for_server()?;
-        start("client-0", FIRST_CALLS)?;
+        start("client-0", "shared", FIRST_CALLS)?;
         site.expect_first_calls("client-0")?;
+
+        start("client-1", "dedicated", &format!("{FIRST_CALLS}; sleep 1000"))?;
+        site.expect_first_calls("client-1")?;
+        let token = json!({"form": "bearer", "token": {"audience": "partner"}});
+        call_partner(&site, "client-1", token, json!({"http": {"paths": ["/"]}}))?;
+
         ensure!(!cluster.kubectl("get csr -o json")?.contains("spire/"), "the agent requested an SVID");
         cluster.kubectl("delete namespace spire").map(drop)
     });

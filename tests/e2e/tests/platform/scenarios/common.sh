@@ -1,4 +1,4 @@
-# Sourced by each scenario. guide.sh has a function for each section of docs/node/protocol.md.
+# Sourced by each scenario. guide.sh has a function for each section of docs/node/{protocol,identity}.md.
 set -Eeuo pipefail
 
 scenarios=$(dirname "$0")
@@ -78,7 +78,28 @@ from_partner() {
 server_certificate() {
     openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj "/CN=$1" \
         -CA partner-ca.pem -CAkey partner-ca.key -keyout "$1.key" -out "$1.crt" \
-        -addext "subjectAltName=$2" -addext basicConstraints=critical,CA:FALSE 2>> openssl.log
+        -addext "subjectAltName=$2" -addext basicConstraints=critical,CA:FALSE \
+        -addext keyUsage=critical,digitalSignature 2>> openssl.log
+}
+
+start_spire() {
+    local node=spiffe://example.org/node/n1 token
+    export DIR=/run/spire ADDRESS=127.0.0.1 TRUST_DOMAIN=example.org
+    mkdir -p $DIR/private
+
+    spire-server run -expandEnv -config "$scenarios/spire/server.conf" &> spire-server.log &
+    eventually spire healthcheck
+    spire bundle show | tee workload-ca.pem > $DIR/bundle.pem
+    spire entry create -parentID $node -spiffeID spiffe://example.org/nova/supervisor -selector "unix:uid:$(id -u nova)"
+
+    token=$(spire token generate -spiffeID $node | sed -n 's/^Token: //p')
+    setpriv --regid nova --clear-groups \
+        spire-agent run -expandEnv -config "$scenarios/spire/agent.conf" -joinToken "$token" &> spire-agent.log &
+    eventually test -S $DIR/private/admin.sock
+}
+
+spire() {
+    spire-server "$@" -socketPath /run/spire/server.sock
 }
 
 # configure TOML: appends to the configuration of both supervisors.

@@ -45,26 +45,6 @@ in_switch() {
     nsenter --net=/run/switch "$@"
 }
 
-start_spire() {
-    local node=spiffe://example.org/node/n1 token
-    export DIR=/run/spire ADDRESS=127.0.0.1 TRUST_DOMAIN=example.org
-    mkdir -p $DIR/private
-
-    spire-server run -expandEnv -config "$scenarios/spire/server.conf" &> spire-server.log &
-    eventually spire healthcheck
-    spire bundle show | tee workload-ca.pem > $DIR/bundle.pem
-    spire entry create -parentID $node -spiffeID spiffe://example.org/nova/supervisor -selector "unix:uid:$(id -u nova)"
-
-    token=$(spire token generate -spiffeID $node | sed -n 's/^Token: //p')
-    setpriv --regid nova --clear-groups \
-        spire-agent run -expandEnv -config "$scenarios/spire/agent.conf" -joinToken "$token" &> spire-agent.log &
-    eventually test -S $DIR/private/admin.sock
-}
-
-spire() {
-    spire-server "$@" -socketPath /run/spire/server.sock
-}
-
 start_bundle_server() {
     server_certificate bundles IP:$BUNDLE_SERVER
     cat > nginx.conf << END

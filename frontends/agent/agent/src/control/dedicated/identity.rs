@@ -180,9 +180,9 @@ impl DelegatedIdentity for IdentityProxy {
         &self,
         request: Request<FetchJwtsviDsRequest>,
     ) -> Result<Response<FetchJwtsviDsResponse>, Status> {
-        let request = request.into_inner();
-        self.authorize(&request.selectors, request.pid)?;
-        let svids = self.spire()?.fetch_jwtsvi_ds(request).await?;
+        let fetch = request.into_inner();
+        self.authorize(&fetch.selectors, fetch.pid)?;
+        let svids = self.spire()?.fetch_jwtsvi_ds(fetch).await?;
         Ok(Response::new(svids.into_inner()))
     }
 

@@ -256,7 +256,8 @@ impl<'a> Target<'a> {
 
         // For an external host, the default is to add TLS. Most Services speak plain HTTP.
         let is_inspected = rule.http.is_some() || rule.grpc.is_some();
-        let implies_tls = port == 443 || rule.credential.is_some() || rule.to.ca.is_some();
+        let implies_tls =
+            port == 443 || rule.credential.is_some() || rule.to.ca.is_some() || rule.to.spiffe_id.is_some();
         if is_inspected && !implies_tls && rule.tls.is_none() {
             rule.tls = Some(TlsMode::None);
         }
@@ -352,6 +353,7 @@ fn outside_only_key(rule: &RuleSpec) -> Option<&'static str> {
         ("tls", rule.tls.is_some()),
         ("sni", rule.sni.is_some()),
         ("ca", rule.to.ca.is_some()),
+        ("spiffe_id", rule.to.spiffe_id.is_some()),
         ("addresses", rule.to.addresses.is_some()),
         ("via", rule.to.via.is_some()),
     ])

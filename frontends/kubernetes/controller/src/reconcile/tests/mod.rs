@@ -2,6 +2,7 @@
 
 mod disclosure;
 mod fairness;
+mod identity;
 mod incremental;
 mod migration;
 mod outages;

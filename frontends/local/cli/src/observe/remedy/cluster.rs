@@ -98,6 +98,7 @@ pub(super) fn network(record: &NetworkRecord, reason: Reason, cause: String, por
         | Reason::GetBody
         | Reason::SiteDenied
         | Reason::CredentialEchoed
+        | Reason::TokenFetchFailed
         | Reason::PolicyRevoked
         | Reason::AuditUnavailable
         | Reason::Malformed

@@ -134,6 +134,7 @@ pub(super) fn network(record: &NetworkRecord, reason: Reason, cause: String) -> 
         | Reason::McpMalformed
         | Reason::TlsDowngrade
         | Reason::CredentialEchoed
+        | Reason::TokenFetchFailed
         | Reason::PolicyRevoked
         | Reason::AuditUnavailable
         | Reason::BadPath

@@ -7,7 +7,7 @@ use nova_engine::path::pattern::segments_match;
 
 /// A path pattern in uniform segment form. The request target `*` has no segments.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Pattern {
+pub(crate) struct Pattern {
     segments: Vec<String>,
     /// Whether at least one more arbitrary segment must follow.
     is_prefix: bool,
@@ -15,7 +15,7 @@ pub(super) struct Pattern {
 
 impl Pattern {
     /// Returns the patterns of a rule. Those of a rule without an `http` block match every request target.
-    pub(super) fn all_of(rule: &RuleEntry) -> Vec<Self> {
+    pub(crate) fn all_of(rule: &RuleEntry) -> Vec<Self> {
         let new = |segments, is_prefix| Self { segments, is_prefix };
         if rule.l4 {
             return vec![new(Vec::new(), true), new(Vec::new(), false)];
@@ -29,23 +29,23 @@ impl Pattern {
         exact.chain(prefixes).chain(segments).chain(segment_prefixes).collect()
     }
 
-    pub(super) fn is_asterisk(&self) -> bool {
+    pub(crate) fn is_asterisk(&self) -> bool {
         self.min_length() == 0
     }
 
-    pub(super) fn is_wildcard(&self) -> bool {
+    pub(crate) fn is_wildcard(&self) -> bool {
         self.is_prefix || self.segments.iter().any(|segment| segment == "*")
     }
 
     /// Returns whether this matches every path that `other` does.
-    pub(super) fn covers(&self, other: &Self) -> bool {
+    pub(crate) fn covers(&self, other: &Self) -> bool {
         (self.is_prefix || !other.is_prefix)
             && self.allows_length(other.min_length())
             && self.segments.iter().zip(&other.segments).all(|(own, theirs)| segment_covers(own, theirs))
     }
 
     /// Returns whether some path matches both patterns.
-    pub(super) fn overlaps(&self, other: &Self) -> bool {
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
         let mut pairs = self.segments.iter().zip(&other.segments);
         (self.allows_length(other.min_length()) || other.allows_length(self.min_length()))
             && pairs.all(|(own, theirs)| segment_covers(own, theirs) || segment_covers(theirs, own))
