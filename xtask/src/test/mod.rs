@@ -377,6 +377,7 @@ mod tests {
                     ToolSet::Agents,
                     ToolSet::Arm64,
                     ToolSet::Bench,
+                    ToolSet::Collector,
                     ToolSet::Images,
                     ToolSet::Memcheck,
                     ToolSet::Cluster,
