@@ -544,17 +544,12 @@ segment_ok("*", actual) if {
 
 # ---- Decision: the lowest rank wins, and ranks are unique within a tenant
 
-# A rule that needs a feature this supervisor lacks grants nothing, but remains a candidate.
-supported(rule) if count(object.get(rule, "needs", [])) == 0
+# A disabled rule grants nothing, but remains a candidate.
+enabled(rule) if object.get(rule, "disabled", false) == false
 
-supported(rule) if {
-	satisfied := {need | some need in rule.needs; need in input.can}
-	count(satisfied) == count(rule.needs)
-}
+usable := {rule.rank: rule | some rule in candidates; enabled(rule)}
 
-usable := {rule.rank: rule | some rule in candidates; supported(rule)}
-
-opaque := {rule.rank: rule | some rule in candidates; rule.l4 == true; supported(rule); filters_ok(rule)}
+opaque := {rule.rank: rule | some rule in candidates; rule.l4 == true; enabled(rule); filters_ok(rule)}
 
 # Not used by `decision`. Query it with OPA to list every rule that matches a request's head.
 matched := {rule.rank: rule | some rule in usable; l7_ok(rule)}

@@ -70,9 +70,9 @@ fn decide_in_audit_mode(data: &NodeData, candidates: &[&RuleEntry], input: &Inpu
     }
 }
 
-/// Returns the candidates whose features the supervisor has.
+/// Returns the candidates that are not disabled.
 fn usable<'d>(candidates: &[&'d RuleEntry], input: &Input) -> impl Iterator<Item = &'d RuleEntry> {
-    candidates.iter().copied().filter(|rule| all_hold(ConditionScope::Supervisor, rule, input))
+    candidates.iter().copied().filter(|rule| all_hold(ConditionScope::Grant, rule, input))
 }
 
 fn has_literal_path(input: &Input) -> bool {
@@ -293,16 +293,15 @@ fn allow_by(rule: &RuleEntry) -> Decision {
 
 /// Decides a request that no rule matched.
 ///
-/// It is allowed only if every rule of the pair is in audit mode, is usable by this supervisor and injects no
+/// It is allowed only if every rule of the pair is in audit mode, is not disabled and injects no
 /// credential, and the request is not an upgrade to an opaque stream. It must also pass the filters of one rule.
 fn decide_mismatch(candidates: &[&RuleEntry], input: &Input) -> Decision {
     if let Some(reason) = condition_denial(candidates, input) {
         return Decision::deny(reason);
     }
 
-    let is_audit_only = |rule: &&RuleEntry| {
-        rule.audit && rule.credential.is_empty() && all_hold(ConditionScope::Supervisor, rule, input)
-    };
+    let is_audit_only =
+        |rule: &&RuleEntry| rule.audit && rule.credential.is_empty() && all_hold(ConditionScope::Grant, rule, input);
     let audit = input.upgrade().is_none() && candidates.iter().all(is_audit_only);
     if audit && let Some(rule) = candidates.iter().find(|rule| rule.filters_accept(input)) {
         return would_deny(&rule.id);

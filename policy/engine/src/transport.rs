@@ -4,9 +4,7 @@ use std::cmp::Reverse;
 
 use nova_model::host::{Host, HostKind};
 
-use crate::data::{
-    ANY_HOST, AUDIT_RULE, AppCredentials, DISABLED, EgressTarget, NodeData, RuleEntry, Specificity, UpstreamTls,
-};
+use crate::data::{ANY_HOST, AUDIT_RULE, AppCredentials, EgressTarget, NodeData, RuleEntry, Specificity, UpstreamTls};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::{FilteredContent, Input};
 use crate::reference;
@@ -40,7 +38,7 @@ impl<'d> TunnelRules<'d> {
         }
 
         let mut rules = Vec::new();
-        for entry in reference::candidates(data, input).into_iter().filter(|entry| entry.needs != [DISABLED]) {
+        for entry in reference::candidates(data, input).into_iter().filter(|entry| !entry.disabled) {
             rules.extend(rule_target(data, input, &entry.id).map(|target| TunnelRule { entry, target }));
         }
 

@@ -49,8 +49,6 @@ pub struct AdminState {
     pub identity: Arc<dyn IdentitySource>,
     /// The configured value of `[identity] source`.
     pub identity_source: &'static str,
-    /// Features of this supervisor that some egress rules need, such as `via`.
-    pub capabilities: Vec<Arc<str>>,
     /// The supervisor's components, which report readiness, warnings and metrics.
     pub components: Arc<ComponentRegistry>,
 }

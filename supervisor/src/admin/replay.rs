@@ -15,12 +15,12 @@ use nova_proto::admin::{AdminError, ErrorCode};
 use serde_json::Value;
 
 use super::{AdminState, view};
-use crate::authz::{Router, attach_features, dry_run};
+use crate::authz::{Router, dry_run};
 
 const MAX_DECISION_ID_LEN: usize = 64;
 
 pub(super) fn explain(state: &AdminState, input: Value) -> Result<ExplanationView, AdminError> {
-    let input = prepare_input(state, input)?;
+    let input = prepare_input(input)?;
     Ok(view::effective_explanation(state, &*active_policy(state)?, &input))
 }
 
@@ -56,17 +56,16 @@ pub(super) fn explain_pair(state: &AdminState, pair: &str, revision: Option<&str
     };
 
     let inputs = pair.inputs(&policy, &addresses).map_err(bad_input)?;
-    let inputs = inputs.into_iter().map(|input| attach_features(input, &state.capabilities));
 
     let explain_end = |input: &Input| EndView {
         input: serde_json::to_value(input).unwrap_or_default(),
         explanation: view::effective_explanation(state, &policy, input),
     };
-    Ok(inputs.map(|input| explain_end(&input)).collect())
+    Ok(inputs.iter().map(explain_end).collect())
 }
 
 pub(super) fn decide(state: &AdminState, input: Value) -> Result<DecisionView, AdminError> {
-    let input = prepare_input(state, input)?;
+    let input = prepare_input(input)?;
     let policy = active_policy(state)?;
     let decision = dry_run(&policy, &input);
     Ok(view::effective_decision(state, &policy, &input, &decision).0)
@@ -102,8 +101,7 @@ pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView
     let original = recorded_policy(state, &recorded.revision, &mut notes);
     let then = original.map(|policy| view::explanation(&policy, &input));
 
-    let current_input = attach_features(input.clone(), &state.capabilities);
-    let now = state.policy.load().map(|policy| view::repeated(state, &policy, &current_input, &record));
+    let now = state.policy.load().map(|policy| view::repeated(state, &policy, &input, &record));
     if now.is_none() {
         notes.push("no policy is active now, so everything is denied; publish a bundle for this node".to_owned());
     }
@@ -150,10 +148,9 @@ fn describe_other_end(state: &AdminState, record: &NetworkRecord) -> Option<Stri
     })
 }
 
-/// Parses the operator's input and adds this supervisor's capabilities. Rejects methods that are always denied, since
-/// they never reach the policy.
-fn prepare_input(state: &AdminState, input: Value) -> Result<Input, AdminError> {
-    let input = attach_features(parse_input(input)?, &state.capabilities);
+/// Parses the operator's input. Rejects methods that are always denied, since they never reach the policy.
+fn prepare_input(input: Value) -> Result<Input, AdminError> {
+    let input = parse_input(input)?;
     method_guard::check(input.method().unwrap_or_default(), None).map_err(|error| {
         AdminError::new(ErrorCode::BadInput, error.to_string(), "use the method of the actual request")
     })?;

@@ -425,7 +425,6 @@ fn build_admin_state(
         credentials: Arc::clone(&shared.inputs.credentials),
         identity: Arc::clone(&shared.inputs.identity),
         identity_source: config.identity.name(),
-        capabilities: shared.inputs.parents.features(),
         components,
     }
 }

@@ -103,7 +103,7 @@ impl WorkerService {
         // Every record updates the sink's reference count, so give each thread its own `Arc` to avoid contention.
         let audit = Arc::new(AuditSink::clone(&shared.audit));
         let decider = Decider::new(Arc::clone(&policy), Arc::clone(&audit), Arc::clone(&inputs.credentials));
-        let decider = Rc::new(decider.with_features(inputs.parents.features()));
+        let decider = Rc::new(decider);
 
         let egress_config = EgressConfig {
             parents: inputs.parents,

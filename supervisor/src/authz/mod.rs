@@ -227,8 +227,6 @@ pub struct Decider {
     policy: Arc<PolicyCell>,
     audit: Arc<AuditSink>,
     credentials: Arc<Credentials>,
-    /// Features of this supervisor that some egress rules require, such as `via`.
-    features: Vec<Arc<str>>,
     engine: RefCell<Evaluator>,
     cache: RefCell<DecisionCache>,
 }
@@ -237,13 +235,7 @@ impl Decider {
     pub fn new(policy: Arc<PolicyCell>, audit: Arc<AuditSink>, credentials: Arc<Credentials>) -> Self {
         let engine = RefCell::default();
         let cache = RefCell::default();
-        Self { policy, audit, credentials, features: Vec::new(), engine, cache }
-    }
-
-    /// Sets the supervisor features that egress rules may require.
-    #[must_use]
-    pub(crate) fn with_features(self, features: Vec<Arc<str>>) -> Self {
-        Self { features, ..self }
+        Self { policy, audit, credentials, engine, cache }
     }
 
     /// Evaluates `input` and writes the decision to `record`.
@@ -394,14 +386,14 @@ impl Decider {
         drop(self.current_policy());
     }
 
-    /// Completes `query` with the pod's subject and this supervisor's features, and evaluates it through the decision
-    /// cache. The engine costs more than all other processing of a request combined.
+    /// Completes `query` with the pod's subject, and evaluates it through the decision cache. The engine costs more
+    /// than all other processing of a request combined.
     fn evaluate(&self, policy: &Arc<Policy>, pod_uid: &str, query: &Input) -> Evaluation {
         if let Some(cached) = self.cache.borrow_mut().get(pod_uid, query) {
             return cached;
         }
 
-        let input = attach_features(for_pod(policy, query.clone(), pod_uid), &self.features);
+        let input = for_pod(policy, query.clone(), pod_uid);
         let decision = uncharged(|| self.engine.borrow_mut().decide(policy, &input));
 
         let evaluation = Evaluation::new(policy, input, decision);
@@ -454,11 +446,6 @@ pub(crate) fn check_credential(
     endpoint: Option<&EndpointSpec>,
 ) -> Result<(), CredentialDenialReason> {
     credential::for_decision(policy, input, decision, credentials, endpoint).map(drop)
-}
-
-/// Sets this supervisor's features on an egress input, replacing any that it already has.
-pub(crate) fn attach_features(input: Input, features: &[Arc<str>]) -> Input {
-    if input.direction() == Direction::Egress { input.with_features(features.iter().cloned()) } else { input }
 }
 
 /// Resolves when the stream or request authorized by `permit` must be aborted. A drain lets it finish.

@@ -30,7 +30,7 @@ narrow(call, decision) := {"allow": false, "audit": false, "rule_id": "", "crede
 
 phases(call) := {call, object.union(pair, {"phase": "connect"})} if {
 	call.direction == "egress"
-	pair := object.filter(call, ["direction", "source", "dest_host", "dest_port", "protocol", "icmp", "can"])
+	pair := object.filter(call, ["direction", "source", "dest_host", "dest_port", "protocol", "icmp"])
 } else := {call}
 
 requests(call) := {{"method": upper(method), "path": path} |

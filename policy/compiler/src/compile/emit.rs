@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use nova_engine::data::{
-    CalleePort, DISABLED, DnsSuffix, Egress, EgressCidr, EgressTarget, ExternalPeers, IcmpRange, IngressCidr,
-    IngressPods, IngressPort, NodeData, OTHER_PODS, Peers, PortEntry, PrefixEntry, RuleEntry, SCHEMA, SuffixEntry,
-    WorkloadEntry, pod_subject,
+    CalleePort, DnsSuffix, Egress, EgressCidr, EgressTarget, ExternalPeers, IcmpRange, IngressCidr, IngressPods,
+    IngressPort, NodeData, OTHER_PODS, Peers, PortEntry, PrefixEntry, RuleEntry, SCHEMA, SuffixEntry, WorkloadEntry,
+    pod_subject,
 };
 use nova_engine::input::FilteredContent;
 use nova_model::host::Host;
@@ -19,9 +19,6 @@ use super::groups::Group;
 use super::prepare::PreparedRule;
 use super::resolve::{Resolution, Resolved};
 use crate::rules::{Destination, HostPattern, PeerPattern, Rule, RuleSet, Source, UriPattern};
-
-/// Supervisor feature required by rules that use a parent proxy.
-const FEATURE_VIA: &str = "via";
 
 /// The part of a [`Resolution`] that concerns one node.
 pub(super) struct Local<'a, 'n> {
@@ -275,16 +272,10 @@ fn rule_entry(rule: &Rule, resolved: &Resolved, rank: u32) -> RuleEntry {
     let own = &rule.entry;
     if resolved.is_disabled {
         let id = own.id.clone();
-        let needs = vec![DISABLED.to_owned()];
-        return RuleEntry { id, rank, needs, src: own.src, jwt: own.jwt.clone(), ..RuleEntry::default() };
+        return RuleEntry { id, rank, disabled: true, src: own.src, jwt: own.jwt.clone(), ..RuleEntry::default() };
     }
 
-    let mut entry = RuleEntry { rank, ..own.clone() };
-    if let Destination::External { via: Some(_), .. } = &rule.to {
-        entry.needs.push(FEATURE_VIA.to_owned());
-    }
-
-    entry
+    RuleEntry { rank, ..own.clone() }
 }
 
 /// Adds a workload with the `selectors` that match all of its local `replicas`, and its pods if their labels matter.

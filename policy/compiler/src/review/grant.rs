@@ -141,7 +141,7 @@ impl Grant {
         #[rustfmt::skip]
         let RuleEntry {
             upgrade, l4, encoded_slash, encoded_percent, empty_segments, literal_paths,
-            id: _, rank: _, needs: _, methods: _, exact: _, prefix: _, segs: _, segs_prefix: _,
+            id: _, rank: _, disabled: _, methods: _, exact: _, prefix: _, segs: _, segs_prefix: _,
             audit: _, credential: _, src: _, jwt: _, icmp: _, mcp: _, refuses: _,
         } = &self.rule.entry;
         [

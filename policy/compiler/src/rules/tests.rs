@@ -168,7 +168,7 @@ fn separates_udp_and_tcp_grants() {
         "from: {workload: x}, to: {external: u.example.com, port: 8, protocol: udp}",
     ]);
 
-    let allows = |input: Input| decide(&policy, &input.with_features(["via".into()])).allow;
+    let allows = |input: Input| decide(&policy, &input).allow;
     for (names, is_udp) in [
         (["u.example.com", "a.u.example.com", "10.64.0.1"], true),
         (["t.example.com", "a.t.example.com", "10.65.0.1"], false),
@@ -359,9 +359,8 @@ fn rejects_encoded_slash_pattern_without_opt_in() {
 }
 
 #[test]
-fn denies_unsupported_features() {
+fn denies_unlisted_protocols() {
     let policy = load(&[
-        "from: {workload: x}, to: {external: via.example.com, port: 443, via: corp}, http: {methods: [GET]}, audit: true",
         "from: {workload: x}, to: {external: ws.example.com, port: 443}, http: {methods: [GET]}, upgrade: [websocket]",
         "from: {workload: x}, to: {external: tls.example.com, port: 443}, http: {methods: [GET]}, tls: intercept",
         "from: {workload: x}, to: {external: audit.example.com, port: 443}, http: {methods: [POST]}, audit: true",
@@ -370,14 +369,11 @@ fn denies_unsupported_features() {
     let connect = |name: &str| Input::egress_connect("x", &host(name), 443);
     let get = |name: &str| connect(name).request("GET", &path("/"));
     for (input, expected) in [
-        (connect("via.example.com"), DecisionReason::NoGrant),
-        (get("via.example.com"), DecisionReason::L7Mismatch),
         (get("ws.example.com").with_upgrade("h2c"), DecisionReason::L7Mismatch),
         (get("tls.example.com").with_upgrade("websocket"), DecisionReason::L7Mismatch),
         (get("audit.example.com").with_upgrade("websocket"), DecisionReason::L7Mismatch),
         (connect("tls.example.com").opaque(), DecisionReason::NeedsOpaqueGrant),
         (get("audit.example.com"), DecisionReason::WouldDeny),
-        (get("via.example.com").with_features(["via".into()]), DecisionReason::Rule),
         (get("ws.example.com"), DecisionReason::Rule),
         (get("ws.example.com").with_upgrade("websocket"), DecisionReason::Rule),
         (get("tls.example.com"), DecisionReason::Rule),
@@ -385,13 +381,7 @@ fn denies_unsupported_features() {
         assert_eq!(decide(&policy, &input).reason, expected, "{input:?}");
     }
 
-    assert_eq!(failed_checks(&policy, &get("via.example.com")), ["supported"]);
-    for input in [connect("via.example.com"), get("via.example.com")] {
-        let hint = explain(&policy, &input).hint;
-        assert!(hint.contains("rule r0 needs a supervisor that supports via"), "{hint}");
-    }
-
-    let target = policy.egress_target("x", "r2", &host("tls.example.com"), 443);
+    let target = policy.egress_target("x", "r1", &host("tls.example.com"), 443);
     let originates_tls =
         matches!(target, Some(EgressTarget::External { tls: UpstreamTls::Originate, intercept: true, .. }));
     assert!(originates_tls, "the upstream connection still uses TLS: {target:?}");

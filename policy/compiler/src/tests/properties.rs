@@ -264,7 +264,6 @@ fn with_extra(input: Input, step: usize) -> Input {
     match step % 8 {
         0 => input.with_upgrade("websocket"),
         1 => input.with_upgrade("h2c"),
-        2 => input.with_features(["via".into()]),
         3 => input.with_token(token("s", "z")),
         4 => input.with_token(token("z", "b")),
         5 => input.with_mcp(&McpMessage::call("read")),

@@ -355,7 +355,7 @@ fn conflicts_are_per_pod() {
 
     let data = conflicting.node_data("n1");
     for (pod, rule) in [("t/box@a", "r0"), ("t/box@b", "r1"), ("t/job", "r1")] {
-        let input = Input::egress_opaque(pod, &host("a.example"), 443).with_features(["via".into()]);
+        let input = Input::egress_opaque(pod, &host("a.example"), 443);
         assert_eq!(&*reference::decide(&data, &input).rule_id, rule, "{pod}");
     }
 }

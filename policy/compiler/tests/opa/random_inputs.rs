@@ -99,9 +99,6 @@ pub(crate) fn input(random: &mut Random) -> Input {
     if input["phase"] == "opaque" && random.one_in(2) {
         input["carries"] = json!(["app_tls"]);
     }
-    if random.one_in(3) {
-        input["can"] = random.pick(&[json!(["via"]), json!(["other"]), json!(["other", "via"])]).clone();
-    }
 
     serde_json::from_value(input.clone()).unwrap_or_else(|error| panic!("{input}: {error}"))
 }

@@ -9,11 +9,11 @@
 //! names a condition. To add one, write the module, list it in [`ALL`], add its fields to [`RuleEntry`] and mirror it
 //! in the Rego policy, `nova_policy::spec` and `nova_policy::review`. Property tests check that they agree.
 
+mod enabled;
 mod filters;
 mod icmp;
 mod mcp;
 mod methods;
-mod needs;
 mod paths;
 mod source_range;
 mod token;
@@ -46,7 +46,7 @@ pub const ALL: [&dyn Condition; 9] = [
     &upgrade::Upgrade,
     &mcp::Mcp,
     &filters::Filters,
-    &needs::RequiredFeatures,
+    &enabled::Enabled,
 ];
 
 /// A compiled rule, as read by the policy engines.
@@ -112,9 +112,9 @@ pub struct RuleEntry {
     /// Allowed ICMP types and rate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub icmp: Option<IcmpEntry>,
-    /// Required supervisor features. The rule grants nothing unless the input's `can` lists all of them.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub needs: Vec<String>,
+    /// Set if the rule is invalid. It grants nothing, but keeps its pair out of audit mode.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub disabled: bool,
 }
 
 /// A set of strings, encoded for Rego lookups as a map whose values are all `true`.
@@ -212,7 +212,7 @@ pub enum ConditionScope {
     /// On mismatch, the rule does not match the request. Not checked for connections or opaque streams.
     Request,
     /// On mismatch, the rule grants nothing but still belongs to the pair.
-    Supervisor,
+    Grant,
 }
 
 /// The result of one comparison between a rule and an input, as shown by `explain`.

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use nova_model::host::Host;
 
-use super::{CalleePort, DISABLED, Egress, EgressTarget, IngressPort, NodeData, Peers, RuleEntry, WorkloadEntry};
+use super::{CalleePort, Egress, EgressTarget, IngressPort, NodeData, Peers, RuleEntry, WorkloadEntry};
 
 /// Stands for the UID of each pod that [`NodeData::pods`] does not list.
 pub const OTHER_PODS: &str = "*";
@@ -169,7 +169,7 @@ impl NodeData {
                 .filter_map(move |port| Some((port, port.target(&self.trust_domain, own_tenant, tenant, name)?)))
         });
         ports.flat_map(move |(port, target)| {
-            let rules = self.port_rules(source, port).filter(|rule| rule.needs != [DISABLED]);
+            let rules = self.port_rules(source, port).filter(|rule| !rule.disabled);
             rules.map(move |rule| (rule.id.as_str(), target))
         })
     }

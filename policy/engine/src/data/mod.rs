@@ -35,8 +35,6 @@ use nova_model::protocol::{Mode, Protocol};
 
 /// The data schema version that this build reads and writes.
 pub const SCHEMA: u32 = 2;
-/// A feature that no supervisor has. A rule that needs it grants nothing, but keeps its pair out of audit mode.
-pub const DISABLED: &str = "disabled";
 
 /// The Rego source of each [site module](crate::site), by file name.
 pub type SiteSources = BTreeMap<String, String>;

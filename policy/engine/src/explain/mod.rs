@@ -13,7 +13,7 @@ pub use self::forecast::{Forecast, ForecastVerdict, forecast};
 use self::lookups::RuleLookups;
 pub use crate::condition::Check;
 use crate::condition::{self, ConditionScope};
-use crate::data::{DISABLED, NodeData, bare_name};
+use crate::data::{NodeData, bare_name};
 use crate::decision::{Decision, DecisionReason};
 use crate::engine::Policy;
 use crate::input::Input;
@@ -72,7 +72,7 @@ pub fn explain(policy: &Policy, input: &Input) -> Explanation {
 
     let hint = rego_hint(data, input, &decision).unwrap_or_else(|| {
         let remedy = (!decision.allow)
-            .then(|| missing_feature_hint(&rules).unwrap_or_else(|| denial_hint(data, input, &decision)));
+            .then(|| disabled_rule_hint(&rules).unwrap_or_else(|| denial_hint(data, input, &decision)));
         let hints: Vec<_> = remedy.into_iter().chain(hints::caveats(policy, input, &candidates, &decision)).collect();
         hints.join("; ")
     });
@@ -146,7 +146,7 @@ fn evaluate_rule(lookups: &RuleLookups<'_>, input: &Input) -> RuleEvaluation {
         checks.extend(condition::checks(ConditionScope::Request, rule, input));
     }
 
-    checks.extend(condition::checks(ConditionScope::Supervisor, rule, input));
+    checks.extend(condition::checks(ConditionScope::Grant, rule, input));
     let matches = checks.iter().all(|check| check.ok);
     RuleEvaluation { rule: rule.id.clone(), candidate, matches, audit: rule.audit, tests: checks, rank: rule.rank }
 }
@@ -170,16 +170,12 @@ fn rego_hint(data: &NodeData, input: &Input, decision: &Decision) -> Option<Stri
     Some(format!("{verdict} by the bundle's Rego; the rules alone would {other} it ({})", by_rules.reason.as_str()))
 }
 
-/// Returns a hint if a rule fails only for lack of a supervisor feature, which is checked last.
-fn missing_feature_hint(rules: &[RuleEvaluation]) -> Option<String> {
+/// Returns a hint if a rule fails only because it is disabled, which is checked last.
+fn disabled_rule_hint(rules: &[RuleEvaluation]) -> Option<String> {
     rules.iter().filter(|rule| rule.candidate).find_map(|rule| {
-        let check = rule.tests.iter().find(|check| !check.ok).filter(|check| check.test == "supported")?;
+        let failed = rule.tests.iter().find(|check| !check.ok)?;
         let id = &rule.rule;
-        let needs = &check.expected;
-        if needs == DISABLED {
-            return Some(format!("rule {id} is invalid and grants nothing: see `nova-policy lint`"));
-        }
-        Some(format!("rule {id} needs a supervisor that supports {needs}: see [[proxies]] in its configuration"))
+        (failed.test == "enabled").then(|| format!("rule {id} is invalid and grants nothing: see `nova-policy lint`"))
     })
 }
 

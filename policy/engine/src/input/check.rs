@@ -87,7 +87,6 @@ impl TryFrom<Fields> for Input {
 
         // An empty protocol means no upgrade, as it does in the policy.
         fields.upgrade = fields.upgrade.filter(|protocol| !protocol.is_empty());
-        fields.can = sorted_names(fields.can.iter().flat_map(|can| can.iter().cloned()));
         Ok(Self(fields))
     }
 }

@@ -130,8 +130,6 @@ struct Fields {
     mcp_tool: Option<Arc<str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     carries: Option<Arc<BTreeSet<FilteredContent>>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    can: Option<Arc<[Arc<str>]>>,
     #[serde(skip)]
     hash: CachedHash,
 }
@@ -273,7 +271,7 @@ impl Input {
     /// Returns the same request without token, upgrade, method override, content or supervisor features.
     pub fn without_extras(&self) -> Self {
         let Fields { phase, method, path, readings, .. } = self.0.clone();
-        Self(Fields { phase, method, path, readings, can: None, ..self.connect().0 })
+        Self(Fields { phase, method, path, readings, ..self.connect().0 })
     }
 
     /// Adds a verified bearer token. Has no effect except on ingress requests.
@@ -324,12 +322,6 @@ impl Input {
         }
 
         self.modify(|fields| _ = Arc::make_mut(fields.carries.get_or_insert_default()).insert(content))
-    }
-
-    /// Declares the supervisor's optional features. Rules that require an undeclared feature grant nothing.
-    #[must_use]
-    pub fn with_features(self, features: impl IntoIterator<Item = Arc<str>>) -> Self {
-        self.modify(|fields| fields.can = check::sorted_names(features))
     }
 
     pub(crate) fn with_method(self, method: &str) -> Self {
@@ -383,11 +375,11 @@ impl Input {
         #[rustfmt::skip]
         let Fields {
             direction, phase, source, target, port, peer, peer_ca, peer_dns, peer_cn, peer_pod, src_ip, jwt, dest_host,
-            dest_port, icmp, protocol, method, method_override, readings, upgrade, mcp_method, mcp_tool, carries, can,
+            dest_port, icmp, protocol, method, method_override, readings, upgrade, mcp_method, mcp_tool, carries,
             path: _, hash: _,
         } = &self.0;
 
-        let egress = (source, dest_host, dest_port, icmp, protocol, can);
+        let egress = (source, dest_host, dest_port, icmp, protocol);
         let ingress = (target, port, peer, peer_ca, peer_dns, peer_cn, peer_pod, src_ip, jwt);
         let request = (method, method_override, readings, upgrade, mcp_method, mcp_tool, carries);
         (direction, phase, egress, ingress, request)
@@ -446,7 +438,7 @@ impl Input {
 
     /// Returns the JSON names of all fields.
     pub fn field_names() -> impl Iterator<Item = &'static str> {
-        let others = ["direction", "phase", "dest_port", "peer_dns", "peer_pod", "can", "jwt", "readings", "carries"];
+        let others = ["direction", "phase", "dest_port", "peer_dns", "peer_pod", "jwt", "readings", "carries"];
         Self::STRING_FIELDS.into_iter().chain(others)
     }
 
@@ -474,12 +466,11 @@ impl Input {
 
     /// Returns the list and object fields as JSON. Most inputs have none.
     pub(crate) fn structured_fields(&self) -> impl Iterator<Item = (&'static str, serde_json::Value)> {
-        let Fields { peer_dns, peer_pod, can, jwt, readings, carries, .. } = &self.0;
+        let Fields { peer_dns, peer_pod, jwt, readings, carries, .. } = &self.0;
         // Serializing strings, and lists and maps of them, cannot fail.
         let fields = [
             ("peer_dns", peer_dns.as_ref().map(|names| json!(names))),
             ("peer_pod", peer_pod.as_ref().map(|pod| json!(pod))),
-            ("can", can.as_ref().map(|features| json!(features))),
             ("jwt", jwt.as_ref().map(|token| json!(token))),
             ("readings", readings.as_ref().map(|readings| json!(readings))),
             ("carries", carries.as_ref().map(|content| json!(content))),
@@ -563,11 +554,6 @@ impl Input {
         self.0.carries.as_deref().into_iter().flatten().copied()
     }
 
-    /// Returns the supervisor's optional features (`can` in JSON).
-    pub fn features(&self) -> &[Arc<str>] {
-        self.0.can.as_deref().unwrap_or_default()
-    }
-
     /// Returns the source address of an ingress input.
     pub fn src_ip(&self) -> Option<&str> {
         self.0.src_ip.as_deref()
@@ -641,7 +627,6 @@ impl Fields {
             mcp_method: None,
             mcp_tool: None,
             carries: None,
-            can: None,
             hash: CachedHash::default(),
         }
     }

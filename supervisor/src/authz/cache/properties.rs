@@ -13,7 +13,7 @@ use proptest::sample::select;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::authz::{attach_features, for_pod};
+use crate::authz::for_pod;
 use crate::policy::active::testing::policy;
 
 const POD: &str = "pod";
@@ -27,7 +27,7 @@ fn rule_options() -> Vec<Value> {
         json!({"l4": true}),
         json!({"audit": true}),
         json!({"credential": "key"}),
-        json!({"needs": ["via"]}),
+        json!({"disabled": true}),
         json!({"upgrade": {"websocket": true}}),
         json!({"refuses": {"get_body": true}}),
         json!({"encoded_slash": true, "encoded_percent": true, "empty_segments": true}),
@@ -145,7 +145,7 @@ proptest! {
         let mut evaluator = Evaluator::new();
 
         for query in queries.iter().flatten() {
-            let input = attach_features(for_pod(&policy, query.clone(), POD), &["via".into()]);
+            let input = for_pod(&policy, query.clone(), POD);
             let decision = evaluator.decide(&policy, &input);
             let uncached = Evaluation::new(&policy, input, decision);
 

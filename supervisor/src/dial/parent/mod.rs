@@ -82,11 +82,6 @@ impl ParentProxies {
         Ok(Self { by_name, default, direct: config.direct.clone() })
     }
 
-    /// Returns the rule features that these proxies enable.
-    pub fn features(&self) -> Vec<Arc<str>> {
-        if self.by_name.is_empty() { Vec::new() } else { vec!["via".into()] }
-    }
-
     pub fn iter(&self) -> impl Iterator<Item = &Arc<ParentProxy>> {
         self.by_name.values()
     }

@@ -47,6 +47,7 @@ rules:
 ";
 const FROM_TO: &str =
     "tenant: t, from: {workload: '*'}, to: {external: api.test, port: 9443, ca: web-ca, addresses: [NET.0/24]}";
+const ANY_HOST: &str = "{id: any, tenant: t, from: {workload: x}, to: {external: '*', port: 9443}}";
 
 /// Returns [`RULES`] with `patch` applied to its rules.
 fn rules(patch: Value) -> String {
@@ -331,8 +332,7 @@ fn tcp_certificate_rejects_app_tls() {
 
 #[test]
 fn tcp_certificate_leaves_app_tls_to_wildcard() {
-    let any_host = "{id: any, tenant: t, from: {workload: x}, to: {external: '*', port: 9443}}";
-    let (node, _server) = start(tcp_rules("bank", any_host));
+    let (node, _server) = start(tcp_rules("bank", ANY_HOST));
     assert_eq!(tunnel(&node).round_trip(REQUEST).text(), STORED);
     assert_eq!(call_with_own_tls(&node).text(), ANONYMOUS);
 
@@ -345,6 +345,19 @@ fn tcp_certificate_leaves_app_tls_to_wildcard() {
     fs::remove_file(node.dir.path().join("secrets/bank")).unwrap();
     wait_for_detail(&node, "/", "credential_missing");
     assert_eq!(call_with_own_tls(&node).text(), ANONYMOUS);
+}
+
+#[test]
+fn missing_proxy_leaks_no_plaintext() {
+    let rules = tcp_rules("mesh", ANY_HOST).replace("addresses: [", "via: corp, addresses: [");
+    let (node, server) = start(rules);
+
+    let mut link = tunnel(&node);
+    link.send(REQUEST);
+    link.wait_closed();
+
+    node.expect_record(&[("rule", "tcp"), ("detail", "proxy_unknown")]);
+    assert_eq!(server.upstream.accepted(), 0);
 }
 
 #[test]
@@ -377,7 +390,7 @@ fn server_with_certificate_may_speak_first() {
     let node = Node::start_with(options(tcp_rules("mesh", "")));
     let _server = start_server(&node, "220 ready\n");
 
-    for others in ["", "{id: any, tenant: t, from: {workload: x}, to: {external: '*', port: 9443}}"] {
+    for others in ["", ANY_HOST] {
         node.publish(&tcp_rules("mesh", others));
         let mut link = tunnel(&node);
 

@@ -128,7 +128,6 @@ fn connects_by_name_with_credentials() {
 
     let record = node.expect_records(3, &[("kind", "request"), ("rule", "x-to-api")]).remove(0);
     assert_eq!(record["dest_addr"], node.addr(60, 3128));
-    assert_eq!(record["input"]["can"], json!(["via"]), "{record}");
 
     // Other rules on the node still connect directly.
     let plain = node.plain_upstream();
@@ -340,11 +339,10 @@ fn reloads_login_unless_world_readable() {
 
 #[test]
 fn fails_closed_on_unknown_parent() {
-    // With no proxy configured, the supervisor lacks the `via` capability and the policy denies.
     let node = Node::start_with(NodeOptions { rules: plan("").rules, ..NodeOptions::default() });
     let host = Upstream::http(&node.addr(80, 9443));
     let response = node.send_egress(API_REQUEST);
-    assert_eq!(response.status, 403, "{response:?}");
+    assert_fields(&node.egress_record(&response), &[("reason", "upstream_proxy"), ("detail", "proxy_unknown")]);
 
     // A rule that names another proxy does not fall back to the default one.
     let other = json!({"to": {"via": "other"}});

@@ -58,11 +58,6 @@ impl Component for FakeAuditLog {
 
 impl AdminFixture {
     fn start() -> Self {
-        Self::with_capabilities(Vec::new())
-    }
-
-    /// Starts a server that advertises the given capabilities.
-    fn with_capabilities(capabilities: Vec<Arc<str>>) -> Self {
         // The admin handlers use the real clock, so the bundles must too.
         let node = BundleFixture::with_clock(SystemTime::now());
         let feed = Arc::new(node.feed());
@@ -88,7 +83,6 @@ impl AdminFixture {
             credentials: Arc::default(),
             identity: Arc::new(DevSource::new(true, DevCa::generate().unwrap()).unwrap()),
             identity_source: "dev",
-            capabilities,
             components: ComponentRegistry::new(components),
         };
 
@@ -329,32 +323,6 @@ fn explain_accepts_flags_or_json() {
 
     let output = fixture.cli(&["explain", "--input", "nonsense"]);
     assert_eq!(output.status.code(), Some(2));
-}
-
-#[test]
-fn overrides_capabilities_in_input() {
-    const RULES: &str = "rules:\n- {id: out, tenant: t, from: {workload: x}, to: {external: api.example, port: 443, via: corp}, http: {methods: [GET]}}\n";
-    for (supported, claimed, verdict) in
-        [(vec!["via".into()], json!([]), "allow"), (Vec::new(), json!(["via"]), "deny")]
-    {
-        let fixture = AdminFixture::with_capabilities(supported);
-        fixture.publish(5, RULES);
-        let input = json!({"direction": "egress", "phase": "request", "source": "x", "dest_host": "api.example",
-            "dest_port": 443, "method": "GET", "path": "/v1", "can": claimed});
-        fixture.append_record("00aa-7", "node-1@5", "deny", "l7_mismatch", &input.to_string());
-        let result_of = |request: Value| fixture.result(&request);
-        let explained = result_of(json!({"op": "explain", "input": input}));
-        let decided = result_of(json!({"op": "decide", "input": input}));
-
-        let pair = result_of(json!({"op": "explain_pair", "pair": "x -> api.example:443 GET /v1"}));
-        let replayed = result_of(json!({"op": "replay", "decision_id": "00aa-7"}));
-        for response in [&explained, &decided, &pair[0]["explanation"], &replayed["now"]] {
-            assert_eq!(response["verdict"], verdict, "{response}");
-        }
-
-        let hint = explained["hint"].as_str().unwrap();
-        assert_eq!(hint.contains("supports via"), verdict == "deny", "{hint}");
-    }
 }
 
 /// Both workloads of the pair are on this node, so the egress and ingress sides are both evaluated.

@@ -199,7 +199,7 @@ prop_compose! {
 fn calls() -> Vec<Input> {
     let mut pairs = Vec::new();
     for name in ["api.example.com", "www.example.com", "example.org", "10.1.0.1", "s", "db", "docs", "s.u.nova"] {
-        pairs.push(Input::egress_connect("t/x@a", &host(name), 443).with_features(["via".into()]));
+        pairs.push(Input::egress_connect("t/x@a", &host(name), 443));
     }
     for peer in [Peer::Local(SpiffeId::new("spiffe://n/t/t/w/x").unwrap()), Peer::Anonymous] {
         pairs.push(Input::ingress_connect("t/s", "web", &peer, [10, 0, 0, 1].into()));

@@ -183,7 +183,6 @@ impl InputPatch<'_> {
             && self.input.peer_pod().is_none()
             && self.token_is_implied()
             && self.input.0.carries.is_none()
-            && self.input.features().is_empty()
     }
 
     fn changed_strings(&self) -> impl Iterator<Item = (&'static str, Option<&str>)> {
@@ -233,9 +232,6 @@ impl Serialize for InputPatch<'_> {
 
         if let Some(content) = &self.input.0.carries {
             map.serialize_entry("carries", content)?;
-        }
-        if !self.input.features().is_empty() {
-            map.serialize_entry("can", self.input.features())?;
         }
 
         map.end()

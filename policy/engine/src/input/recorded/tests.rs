@@ -87,11 +87,7 @@ fn cases() -> Vec<(Input, AuditFields<'static>, Value)> {
         (egress(443), FIELDS, Value::Null),
         (Input::egress_opaque("a", &host, 443), AuditFields { method: "CONNECT", path: "", ..FIELDS }, Value::Null),
         (Input::egress_connect("a", &host, 443), FIELDS, Value::Null),
-        (
-            egress(443).with_upgrade("websocket").with_features(["via".into()]),
-            FIELDS,
-            json!({"upgrade": "websocket", "can": ["via"]}),
-        ),
+        (egress(443).with_upgrade("websocket"), FIELDS, json!({"upgrade": "websocket"})),
         (
             Input::egress_icmp("a", src_ip, "echo"),
             AuditFields { dest_host: "10.0.0.9", dest_port: 0, method: "", path: "", ..FIELDS },
