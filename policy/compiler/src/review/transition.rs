@@ -26,7 +26,7 @@ use super::held::{Accepted, Held};
 use super::risk::{Risk, RiskKind, Risks, join};
 use super::scope::{self, OverlapIndex};
 use super::{precedence, widening};
-use crate::rules::{Preference, Proposal, RuleSet, match_rules};
+use crate::rules::{ObjectId, Preference, Proposal, RuleSet, match_rules};
 
 /// Maximum number of retired rules per tenant and in total. The oldest are forgotten first.
 pub(super) const MAX_RETIRED_PER_TENANT: usize = 1_000;
@@ -491,6 +491,8 @@ impl<'a> Transition<'a> {
 
         if !grant.is_permitted_by(definitions) {
             held.waits_for = Some(join(proposal.rules.dependencies(&grant.rule)));
+        } else if let Some(credential) = held_credential(&held, definitions) {
+            held.waits_for = Some(credential.to_string());
         }
 
         held
@@ -570,4 +572,11 @@ impl<'a> Transition<'a> {
     fn search(&self, overlaps: &OverlapIndex<'a>, index: usize) -> Vec<usize> {
         self.budget.overlapping(overlaps, self.grant(index), |other| self.grant(other).paths.len()).unwrap_or_default()
     }
+}
+
+/// Returns a credential that `held` shows with another definition than the one in force. The rule would get that one,
+/// which its approver has not seen.
+fn held_credential(held: &Held, definitions: &RuleSet) -> Option<ObjectId> {
+    let (name, _) = held.credentials.iter().find(|(name, shown)| definitions.credentials.get(*name) != Some(shown))?;
+    Some(ObjectId::Credential(name.clone()))
 }

@@ -81,6 +81,20 @@ fn approval_covers_additional_credentials() {
 }
 
 #[test]
+fn rule_waits_for_shown_credential() {
+    let rule = "{id: intern, tenant: t, from: {workload: y}, to: {external: a.test, port: 443}, http: {}, \
+                credential: mesh, additional_credentials: [cloud]}";
+    let next = live().edit("scope: a b", "scope: a").with_rule(rule);
+    let mut gate = live().approved();
+
+    let result = approve(&mut gate, &next, "rule/");
+    assert!(in_force(&result, "intern").is_none());
+    assert_eq!(result.held[1].waits_for.as_deref(), Some("credential/cloud"));
+
+    assert_eq!(approve(&mut gate, &next, "").held, []);
+}
+
+#[test]
 fn tracks_token_endpoint_ca() {
     let live = live().without_rule("partner");
     assert_eq!(kinds(&live, &live.clone().edit("one.pem", "two.pem")), ["ca_changed"]);
