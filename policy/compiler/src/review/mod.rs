@@ -92,7 +92,7 @@ pub struct Review {
 }
 
 impl Review {
-    /// Removes the rules that are approved ahead of their use, and must grant nothing yet.
+    /// Removes the rules that are approved, but must grant nothing at present.
     pub fn withhold(&mut self, is_unused: impl Fn(&Rule) -> bool) {
         let rules = &mut self.rules.rules;
         let mut withheld: Vec<_> = rules.extract_if(.., |rule| is_unused(rule)).collect();

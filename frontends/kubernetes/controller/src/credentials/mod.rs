@@ -1,5 +1,6 @@
 //! Resolves Credentials into declarations for the compiler, and into sealed values for the nodes of their workloads.
 
+mod servers;
 mod value;
 mod vault;
 
@@ -15,12 +16,13 @@ use nova_kube_api::names::{CREDENTIAL_SECRET_TYPE, workload_id};
 use nova_kube_api::node_config::{NodeConfig, NodeConfigSpec};
 use nova_kube_api::sealed::{SealContext, SealedCredential};
 use nova_model::MAX_CREDENTIALS;
-use nova_policy::spec::{CredentialSpec, RuleSpec, RulesSpec};
+use nova_policy::spec::{CredentialSpec, RulesSpec};
 use nova_proto::ids::SpiffeId;
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use zeroize::Zeroizing;
 
+pub(crate) use self::servers::RequiredServers;
 pub(crate) use self::value::StoredSecret;
 use self::vault::Reading;
 pub(crate) use self::vault::{Vault, VaultOptions, VaultSnapshot};
@@ -112,19 +114,9 @@ impl Credentials {
         })
     }
 
-    /// Checks that a rule verifies its destination as its Credentials say. With another CA or SPIFFE ID, the rule's
-    /// author could pose as the host.
-    pub(crate) fn check_server(&self, namespace: &str, rule: &RuleSpec) -> Result<(), String> {
-        for name in rule.credential.iter().chain(rule.additional_credentials.iter().flatten()) {
-            let mut candidates = self.0.get(namespace).into_iter().flatten();
-            let Some(credential) = candidates.find(|it| it.name == *name) else { continue };
-
-            let spec = &credential.object.spec;
-            require_same(name, "ca", spec.ca.as_deref(), rule.to.ca.as_deref())?;
-            require_same(name, "spiffe_id", spec.spiffe_id.as_deref(), rule.to.spiffe_id.as_deref())?;
-        }
-
-        Ok(())
+    /// Returns how the servers of a namespace's Credentials must be verified.
+    pub(crate) fn required_servers(&self, namespace: &str) -> RequiredServers {
+        RequiredServers::new(self.0.get(namespace).into_iter().flatten().map(|credential| &*credential.object))
     }
 
     /// Lists the credentials of a namespace's pods in `spec`, and adds their values. A value that `live` has is not
@@ -260,15 +252,6 @@ pub(crate) fn declare(object: &Credential) -> Result<RulesSpec, String> {
         (true, None) => Err("spec.source is missing; name the Secret or Vault path that holds the value".to_owned()),
         (false, Some(_)) => Err("an SVID or a token has no stored value; remove spec.source".to_owned()),
         _ => Ok(spec),
-    }
-}
-
-/// Checks that `key` has the same value in a rule's `to` as in the Credential `name`.
-fn require_same(name: &str, key: &str, required: Option<&str>, written: Option<&str>) -> Result<(), String> {
-    match required {
-        _ if required == written => Ok(()),
-        Some(value) => Err(format!("Credential {name} requires the {key} {value}; set to.{key} to it")),
-        None => Err(format!("Credential {name} has no {key}; remove to.{key}, or ask an administrator to set it")),
     }
 }
 

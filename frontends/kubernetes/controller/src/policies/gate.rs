@@ -90,7 +90,7 @@ impl NamespaceGate {
             Some(approvers) => self.review_signed(&mut proposal, &approvers, last, &mut verdicts),
             None => self.0.review(&proposal, &port_table(&[]), Approvals::NotRequired),
         };
-        review.withhold(|rule| is_standby(rule, sources));
+        review.withhold(|rule| is_standby(rule, sources) || !sources.servers.permits(rule));
 
         let mut policies = BTreeMap::new();
         let stored = self.encode();

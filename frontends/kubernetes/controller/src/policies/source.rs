@@ -12,6 +12,7 @@ use nova_policy::spec::{DestinationSpec, PortRef, RuleSpec, RulesSpec, SourceSpe
 use serde_json::Value;
 
 use super::service::{self, Expansion};
+use crate::credentials::RequiredServers;
 use crate::pods::{label_text, numbered_port_name};
 
 /// Maximum size of a rule before a Service expands it.
@@ -28,6 +29,7 @@ pub(crate) struct Sources {
     pub(super) policies: BTreeMap<String, Source>,
     /// The external CAs and the namespace's credentials, by file name.
     pub(super) definitions: Vec<(String, RulesSpec)>,
+    pub(super) servers: RequiredServers,
 }
 
 #[derive(PartialEq)]
@@ -66,7 +68,12 @@ pub(super) struct Notes {
 type Expander<'a> = &'a dyn Fn(RuleSpec) -> Result<Expansion, String>;
 
 impl Sources {
-    pub(crate) fn new(policies: &[&Arc<Policy>], definitions: Vec<(String, RulesSpec)>, expand: Expander<'_>) -> Self {
+    pub(crate) fn new(
+        policies: &[&Arc<Policy>],
+        definitions: Vec<(String, RulesSpec)>,
+        servers: RequiredServers,
+        expand: Expander<'_>,
+    ) -> Self {
         let mut budget = MAX_EXPANDED_LEN;
         let mut files = BTreeMap::new();
         for policy in policies {
@@ -77,7 +84,7 @@ impl Sources {
             files.insert(file_name(policy), source);
         }
 
-        Self { policies: files, definitions }
+        Self { policies: files, definitions, servers }
     }
 }
 

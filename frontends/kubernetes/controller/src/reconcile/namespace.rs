@@ -140,11 +140,12 @@ impl NamespaceState {
         let inputs = policies.iter().copied().map(input).chain(services).chain(bound.into_iter().map(input)).collect();
         let sources = self.sources.update(inputs, |last| {
             definitions.push(("externalCAs".to_owned(), settings.external_cas.clone()));
+            let servers = credentials.required_servers(&self.name);
             let expand = |rule| {
-                credentials.check_server(&self.name, &rule)?;
+                servers.check(&rule)?;
                 service::expand(rule, &self.name, workloads)
             };
-            reuse(last, Sources::new(&policies, definitions, &expand))
+            reuse(last, Sources::new(&policies, definitions, servers.clone(), &expand))
         });
 
         let variants = &self.pods.value.variants;

@@ -36,6 +36,27 @@ fn credential_chooses_its_spiffe_id() {
 }
 
 #[test]
+fn frozen_policy_keeps_no_old_spiffe_id() {
+    let has_rule = |world: &World| data(&world.spec().bundle.as_ref().unwrap().0).credentials.contains_key("key");
+    let to = json!({"external": "a.test", "port": 443, "spiffe_id": "spiffe://example.org/old"});
+    let rule = json!({"from": {"workload": "web"}, "to": to, "credential": "key"});
+
+    let mut world = shop();
+    world.policy("shop", "1", json!([rule]));
+    bind(&mut world, json!({"form": "svid", "spiffe_id": "spiffe://example.org/old"}));
+
+    // The rules of an oversized Policy keep their last form.
+    let http = json!({"paths": [format!("/{}", "a".repeat(3 << 20))]});
+    let padding = json!({"from": {"workload": "web"}, "to": {"external": "b.test", "port": 443}, "http": http});
+    world.policy("shop", "1", json!([rule, padding]));
+    world.reconcile();
+    assert!(has_rule(&world));
+
+    bind(&mut world, json!({"form": "svid", "spiffe_id": "spiffe://example.org/new"}));
+    assert!(!has_rule(&world));
+}
+
+#[test]
 fn only_stored_forms_have_source() {
     let source = json!({"secret": {"name": "key"}});
     let token = json!({"audience": "a"});
