@@ -32,6 +32,9 @@ const REQUEST_BUCKETS: Buckets = Buckets([
 
 /// Limits a thread's memory between merges, in case a bundle's own Rego derives rule IDs from requests.
 const MAX_UNMERGED_RULES: usize = 1024;
+/// Limits a tenant's combinations of workload, rule and other labels. These take about 1 MiB of the admin socket's
+/// response, and a response above 8 MiB would hide the metrics of all tenants.
+const MAX_OUTCOMES_PER_TENANT: usize = 2000;
 
 /// Counters of decisions and completed records. Their memory is not charged to the connection that happens to update
 /// them first. Threads key workloads by SPIFFE ID, which is unique across tenants and needs no allocation.
@@ -76,16 +79,27 @@ impl TrafficCounters {
     pub(super) fn merge(&self, scope: &LabelScope<'_>) {
         let mut totals = lock(&self.totals);
         let mut previous = std::mem::take(&mut *totals);
+        let mut outcomes_by_tenant: HashMap<_, usize> = HashMap::new();
         for workload in scope.workloads.values() {
             let Some(mut kept) = previous.remove(workload) else { continue };
             kept.retain_rules(scope);
+            *outcomes_by_tenant.entry(&workload.tenant).or_default() += kept.rule_outcomes(scope);
             totals.insert(workload.clone(), kept);
         }
 
         self.calls.drain(|spiffe_id, labels, by_rule| {
             let Some(workload) = scope.workloads.get(spiffe_id) else { return };
             let totals = totals.entry(workload.clone()).or_default();
+            let outcomes = outcomes_by_tenant.entry(&workload.tenant).or_default();
+
             for (rule, counts) in &by_rule.0 {
+                let is_new = scope.rules.contains(rule.as_str()) && !totals.has_outcome(labels, rule);
+                if is_new && *outcomes >= MAX_OUTCOMES_PER_TENANT {
+                    totals.add(labels, OTHER_RULE, counts);
+                    continue;
+                }
+
+                *outcomes += usize::from(is_new);
                 totals.add(labels, scope.rule_label(rule), counts);
             }
         });

@@ -47,6 +47,26 @@ fn limits_unmerged_rules() {
     assert_eq!(by_rule.0[OTHER_RULE].calls, 10);
 }
 
+#[test]
+fn limits_series_of_tenant() {
+    let rules: Vec<String> = (0..MAX_OUTCOMES_PER_TENANT + 10).map(|number| format!("r{number}")).collect();
+    let rules: Vec<&str> = rules.iter().map(String::as_str).collect();
+
+    let counters = TrafficCounters::default();
+    for batch in rules.chunks(MAX_UNMERGED_RULES) {
+        for rule in batch {
+            counters.count(&request(rule));
+        }
+        scrape(&counters, &rules);
+    }
+    counters.count(&request("r0"));
+
+    let metrics = scrape(&counters, &rules);
+    assert_eq!(metrics.matches(r#"rule="r"#).count(), MAX_OUTCOMES_PER_TENANT);
+    assert!(metrics.contains(r#"rule="@other",status="",grpc_status="",result=""} 10"#));
+    assert!(metrics.contains(r#"rule="r0",status="",grpc_status="",result=""} 2"#));
+}
+
 /// Prometheus would take a decrease for a restart, and a transfer to another series for a burst.
 #[test]
 fn removing_rule_changes_no_other_series() {

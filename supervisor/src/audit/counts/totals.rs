@@ -1,6 +1,6 @@
 //! The exported series of one workload.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt::Display;
 
 use compact_str::CompactString;
@@ -35,6 +35,8 @@ struct PayloadBytes {
 
 #[derive(Default)]
 struct RuleTotals {
+    /// Each of these has added at most three series.
+    outcomes: HashSet<CallLabels>,
     requests: HashMap<CallLabels, u64>,
     denials: HashMap<DecisionLabels, u64>,
     latency: HashMap<(Direction, StatusLabels), Histogram>,
@@ -50,6 +52,8 @@ impl WorkloadTotals {
     pub(super) fn add(&mut self, labels: CallLabels, rule: &str, counts: &Counts) {
         let decision = labels.decision;
         let rule_totals = self.rules.entry(rule.into()).or_default();
+        rule_totals.outcomes.insert(labels);
+
         match labels.kind {
             RecordKind::Connection => *self.connections.entry(decision).or_default() += counts.calls,
             RecordKind::Close => *self.streams.entry(decision).or_default() += counts.calls,
@@ -72,6 +76,16 @@ impl WorkloadTotals {
         };
         bytes.received += counts.bytes_in;
         bytes.sent += counts.bytes_out;
+    }
+
+    pub(super) fn has_outcome(&self, labels: CallLabels, rule: &str) -> bool {
+        self.rules.get(rule).is_some_and(|totals| totals.outcomes.contains(&labels))
+    }
+
+    /// Returns the number of outcomes that have been counted under the bundle's rules.
+    pub(super) fn rule_outcomes(&self, scope: &LabelScope<'_>) -> usize {
+        let rules = self.rules.iter().filter(|(rule, _)| scope.rules.contains(rule.as_str()));
+        rules.map(|(_, totals)| totals.outcomes.len()).sum()
     }
 
     pub(super) fn add_budget_effect(&mut self, effect: BudgetEffect, calls: u64) {
