@@ -52,6 +52,9 @@ receivers:
     # It chooses the number and contents of its files, and each open one buffers 100 lines.
     max_concurrent_files: 2
     max_log_size: 256KiB
+    # Files are told apart by their first bytes, so one can pass its offset on to another
+    # supervisor's log. An offset beyond the end of that log would silence it.
+    on_truncate: read_whole_file
 
 exporters:
   otlp_http:
