@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use nova_audit::{Field, NetworkRecord, Verdict};
+use nova_audit::{Field, NetworkRecord, TOKEN_RULE, Verdict};
 use nova_daemon::audit;
 use nova_daemon::terminal::escape;
 use nova_engine::engine::Policy;
@@ -87,6 +87,11 @@ pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView
         let remedy = "use the release that wrote the record; if that is this release, the record was modified";
         AdminError::new(ErrorCode::Failed, message, remedy)
     })?;
+
+    if input.is_none() && record.rule == TOKEN_RULE {
+        let message = format!("{decision_id} is a request to a token endpoint, which no rule decides. {cause}");
+        return Err(AdminError::new(ErrorCode::NoDecision, message, "replay the call that needed the token"));
+    }
 
     let Some(input) = input else {
         let message =

@@ -88,7 +88,12 @@ impl EventPrinter {
 /// Returns the event for a line of `log`, or `None` if it records no decision of the policy.
 fn convert(log: &Path, line: &str) -> Result<Option<Value>, ConvertError> {
     let record = Record::parse(line).map_err(|_| ConvertError::Malformed)?;
-    let Record::Network(record) = record else { return Ok(None) };
+    let record = match record {
+        Record::Network(record) => record,
+        // Any other JSON object parses as a syscall event, such as a line of an OTLP file.
+        Record::Syscall(event) if event.time.is_empty() => return Err(ConvertError::Malformed),
+        Record::Syscall(_) | Record::Log(_) => return Ok(None),
+    };
 
     // These repeat the decision of an `open` record.
     if record.kind == RecordKind::Close || record.kind == RecordKind::Lost {

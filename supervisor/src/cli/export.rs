@@ -8,7 +8,7 @@ use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use nova_audit::{NetworkRecord, Reason, RecordKind, Verdict};
+use nova_audit::{NetworkRecord, Reason, RecordKind, TOKEN_RULE, Verdict};
 use nova_daemon::files;
 use nova_daemon::terminal::{CliError, cell};
 use nova_engine::decision::DecisionReason;
@@ -26,6 +26,7 @@ const MAX_BATCH: usize = 10_000;
 #[strum(serialize_all = "snake_case")]
 pub(super) enum SkipReason {
     NoDecision,
+    TokenRequest,
     Summarized,
     EngineError,
     BadInput,
@@ -56,6 +57,7 @@ impl SkipReason {
     pub(super) fn describe(self) -> &'static str {
         match self {
             Self::NoDecision => "the policy was not evaluated",
+            Self::TokenRequest => "the supervisor's own request for a token",
             Self::Summarized => "stands for denials that were only counted",
             Self::EngineError => "the engine failed, so the call was denied",
             Self::BadInput => "modified, or from a newer release",
@@ -156,6 +158,10 @@ fn recorded_input(record: &NetworkRecord) -> Result<Input, SkipReason> {
     }
 
     let Some(input) = Input::from_audit_record(record).map_err(|_| SkipReason::BadInput)? else {
+        if record.rule == TOKEN_RULE {
+            return Err(SkipReason::TokenRequest);
+        }
+
         // Only the policy can grant a call, so such a record must have an input. A guest's connection to the
         // supervisor is not a call.
         let is_allowed = record.verdict == Verdict::Allow || record.verdict == Verdict::WouldDeny;

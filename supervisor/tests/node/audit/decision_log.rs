@@ -51,6 +51,9 @@ fn decision_log_skips_modified_input() {
     let output = print_decisions(&node, "forged");
     assert!(!output.success && output.stderr.contains("modified") && !output.stdout.contains("/other"), "{output:?}");
     assert!(!print_decisions(&node, "missing").success);
+
+    node.write_file("otlp", b"{\"resourceLogs\":[]}\n");
+    assert!(print_decisions(&node, "otlp").stderr.contains("not a record"));
 }
 
 #[test]

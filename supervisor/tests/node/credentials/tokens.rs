@@ -195,6 +195,25 @@ fn fetches_one_token_per_workload() {
 }
 
 #[test]
+fn export_accepts_token_requests() {
+    let fixture = Fixture::start();
+    let api = fixture.api();
+    let _endpoint = fixture.endpoint(issue);
+
+    fixture.authorization(&api, POD_X);
+    fixture.node.expect_record(&[("rule", "@token")]);
+
+    let path = |name: &str| fixture.node.dir.path().join(name).display().to_string();
+    let mut export = std::process::Command::new(nova_testkit::workspace_binary("nova-supervisor"));
+    export.args(["audit", "export", "--json", "--bundles", &path("bundle.tar.gz"), "--out", &path("export")]);
+    let output = export.arg(path("audit.jsonl")).output().unwrap();
+
+    assert!(output.status.success(), "{output:?}");
+    let summary: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(summary["decisions"]["skipped"]["token_request"], 1, "{summary}");
+}
+
+#[test]
 fn token_endpoint_stays_closed_to_workload() {
     let fixture = Fixture::start();
     let api = fixture.api();
