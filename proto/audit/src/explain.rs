@@ -121,12 +121,6 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
         }
         Reason::McpMalformed => format!("The request was not one unambiguous MCP message: {fault}."),
         Reason::TlsDowngrade => String::from("The app used HTTPS, but the matching grant is for plain HTTP."),
-        Reason::CredentialUnavailable if detail == Some(DetailCode::CredentialMissing) => {
-            String::from("A credential of this rule has no value.")
-        }
-        Reason::CredentialUnavailable if detail == Some(DetailCode::CredentialExpired) => {
-            String::from("The client certificate of this rule has expired, or is not valid yet.")
-        }
         Reason::CredentialUnavailable if detail == Some(DetailCode::CredentialTokenCeiling) => {
             format!("A ceiling of the tenant {tenant} forbids the token endpoint of this rule's credential.")
         }

@@ -80,6 +80,11 @@ impl RequestEnd {
     /// Returns the request's result, or `None` if a supervisor rejected the request.
     #[inline]
     pub fn result(&self) -> Option<RequestResult> {
+        // A rule allows the request, and the node has failed to complete it.
+        if matches!(self.reason, Reason::CredentialUnavailable | Reason::TokenFetchFailed) {
+            return Some(RequestResult::Failure);
+        }
+
         if self.is_rejected() {
             return None;
         }
@@ -104,8 +109,6 @@ impl RequestEnd {
         match self.verdict {
             Verdict::Allow | Verdict::WouldDeny | Verdict::Recorded => false,
             Verdict::Error => StatusClass::of(self.reason.public().status()) == StatusClass::ClientError,
-            // A rule allows this request, and its client did nothing wrong.
-            Verdict::Deny if self.reason == Reason::TokenFetchFailed => false,
             Verdict::Deny | Verdict::Unused => true,
         }
     }
@@ -218,6 +221,14 @@ mod tests {
             error(Reason::Malformed, Some(400)),
         ] {
             assert_eq!(end.result(), None, "{end:?}");
+        }
+    }
+
+    #[test]
+    fn unavailable_credential_is_failure() {
+        for (reason, status) in [(Reason::CredentialUnavailable, 403), (Reason::TokenFetchFailed, 503)] {
+            let end = RequestEnd { verdict: Verdict::Deny, reason, status: Some(status), ..COMPLETE };
+            assert_eq!(end.result(), Some(RequestResult::Failure));
         }
     }
 

@@ -8,7 +8,7 @@ use nova_engine::input::Input;
 use nova_proto::admin::supervisor::{DecisionView, ExplanationView, RuleView, TestView};
 
 use super::AdminState;
-use crate::authz::{CredentialDenialReason, check_credential, dry_run};
+use crate::authz::{CredentialDenial, CredentialDenialReason, check_credential, dry_run};
 
 pub(super) fn decision(policy: &Policy, decision: &Decision) -> DecisionView {
     let verdict = match (decision.allow, decision.would_deny) {
@@ -26,13 +26,13 @@ pub(super) fn decision(policy: &Policy, decision: &Decision) -> DecisionView {
 }
 
 /// Returns the decision that this node would enforce now. If it lacks the credential for an allowed call, returns a
-/// denial and a remedy.
+/// denial and its cause.
 pub(super) fn effective_decision(
     state: &AdminState,
     policy: &Policy,
     input: &Input,
     verdict: &Decision,
-) -> (DecisionView, Option<&'static str>) {
+) -> (DecisionView, Option<CredentialDenial>) {
     let granted = decision(policy, verdict);
     let endpoints = state.endpoints.load();
 
@@ -43,8 +43,8 @@ pub(super) fn effective_decision(
     match check_credential(policy, input, verdict, &state.credentials, endpoint.as_deref()) {
         Ok(()) => (granted, None),
         Err(error) => {
-            let reason = error.reason().as_str().to_owned();
-            (DecisionView { verdict: Verdict::Deny.as_str().to_owned(), reason, ..granted }, Some(remedy(error)))
+            let reason = error.cause.reason().as_str().to_owned();
+            (DecisionView { verdict: Verdict::Deny.as_str().to_owned(), reason, ..granted }, Some(error))
         }
     }
 }
@@ -52,9 +52,9 @@ pub(super) fn effective_decision(
 /// Like [`explanation`], but also checks that this node can inject the rule's credential.
 pub(super) fn effective_explanation(state: &AdminState, policy: &Policy, input: &Input) -> ExplanationView {
     let explained = explanation(policy, input);
-    let (decision, remedy) = effective_decision(state, policy, input, &dry_run(policy, input));
-    let hint = remedy.map_or(explained.hint, |remedy| {
-        format!("rule {} injects credential {}: {remedy}", decision.rule, decision.credential)
+    let (decision, denial) = effective_decision(state, policy, input, &dry_run(policy, input));
+    let hint = denial.map_or(explained.hint, |denial| {
+        format!("rule {} uses credential {}: {}", decision.rule, denial.name, remedy(denial.cause))
     });
     ExplanationView { decision, hint, ..explained }
 }

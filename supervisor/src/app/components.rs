@@ -9,7 +9,9 @@ use nova_daemon::metrics_server::MetricsServer;
 use nova_proto::admin::{Problem, ProblemCode};
 use nova_supervisor_config::{Config, IdentityConfig, Mode};
 
-use super::monitors::{AppSocketMonitor, AuditModeMonitor, PodCaExpiryMonitor, SvidMonitor, TcpMigrationCheck};
+use super::monitors::{
+    AppSocketMonitor, AuditModeMonitor, CredentialMonitor, PodCaExpiryMonitor, SvidMonitor, TcpMigrationCheck,
+};
 use super::traffic_metrics::TrafficMetrics;
 use super::worker::SharedState;
 use crate::net::addressing::Addressing;
@@ -38,6 +40,12 @@ pub(super) fn all(
     let source = Arc::clone(&inputs.identity);
     components.push(Arc::new(SvidMonitor { source, endpoints: endpoints(), max_ttl: config.trust.max_ttl }));
     components.push(Arc::new(PodCaExpiryMonitor { pod_cas: Arc::clone(&inputs.pod_cas), endpoints: endpoints() }));
+    let credentials = Arc::clone(&inputs.credentials);
+    components.push(Arc::new(CredentialMonitor {
+        credentials,
+        endpoints: endpoints(),
+        policy: Arc::clone(&shared.policy),
+    }));
     components.push(endpoints());
     components
 }

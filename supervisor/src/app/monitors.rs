@@ -1,5 +1,7 @@
-//! Components that only report warnings and metrics: for SVIDs, CAs, app sockets, audit mode and kernel settings.
+//! Components that only report warnings and metrics: for SVIDs, CAs, credentials, app sockets, audit mode and kernel
+//! settings.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -12,6 +14,7 @@ use nova_proto::phase::PhaseReason;
 use nova_proto::uds::UdsRejectReason;
 
 use crate::control::delivery::is_mismatched;
+use crate::credentials::Credentials;
 use crate::endpoint::Endpoint;
 use crate::endpoint::table::EndpointTable;
 use crate::net::apps::AppSockets;
@@ -204,5 +207,35 @@ impl Component for TcpMigrationCheck {
         let warning = "net.ipv4.tcp_migrate_req is 0: connections that are not yet accepted are reset when an \
              instance stops listening; set it to 1 in this network namespace";
         if is_off { vec![Problem::new(ProblemCode::TcpMigrationOff, warning)] } else { Vec::new() }
+    }
+}
+
+/// Warns about stored credentials that a rule uses and an endpoint lists, but that have no value.
+pub(super) struct CredentialMonitor {
+    pub(super) credentials: Arc<Credentials>,
+    pub(super) endpoints: Arc<EndpointTable>,
+    pub(super) policy: Arc<PolicyCell>,
+}
+
+impl Component for CredentialMonitor {
+    fn name(&self) -> String {
+        "credential values".to_owned()
+    }
+
+    fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
+        let Some(policy) = self.policy.load() else { return Vec::new() };
+
+        let mut messages = BTreeSet::new();
+        for endpoint in self.endpoints.load().iter() {
+            let spec = endpoint.spec();
+            for name in &spec.credentials {
+                let Some(declaration) = policy.data().credentials.get(name) else { continue };
+                if declaration.is_stored() && declaration.tenant == spec.workload.tenant.as_str() {
+                    messages.extend(self.credentials.missing_value_warning(&spec.workload, name));
+                }
+            }
+        }
+
+        messages.into_iter().map(|message| Problem::new(ProblemCode::CredentialInvalid, message)).collect()
     }
 }

@@ -40,32 +40,71 @@ pub(crate) enum GrantedCertificate {
     Stored(Arc<Credential>),
 }
 
+/// The failure of an allowed call to get one of its credentials.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("credential {name} {cause}")]
+pub(crate) struct CredentialDenial {
+    pub(crate) name: String,
+    pub(crate) cause: CredentialDenialReason,
+}
+
 /// The reason an allowed call cannot get its credential and is therefore denied.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CredentialDenialReason {
     /// The credential's declaration does not list the destination host.
+    #[error("is not declared for this host")]
     Host,
     /// The supervisor does not originate TLS for the call, or has no HTTP request to inject the value into.
+    #[error("is sent only over TLS that the supervisor starts")]
     Plaintext,
     /// The endpoint does not list the credential.
+    #[error("is not granted to this pod")]
     Pod,
     /// The node has no value for the credential.
+    #[error("has no value on this node")]
     Missing,
     /// The store has not responded yet, or the cached value has expired.
+    #[error("has no current value, because its store has not responded")]
     Stale,
     /// The value does not fit the credential's form.
+    #[error("has a value that does not fit its form")]
     Form,
     /// The client certificate is outside its validity period.
+    #[error("has a certificate that has expired or is not valid yet")]
     Expired,
     /// A ceiling of the tenant forbids the token endpoint.
+    #[error("has a token endpoint that a ceiling forbids")]
     TokenCeiling,
 }
 
 impl CallCredentials {
+    /// Returns whether `endpoint` may use all of these credentials.
+    pub(super) fn are_listed_by(&self, endpoint: &EndpointSpec) -> bool {
+        let stored = self.stored.iter().map(|granted| granted.credential.name());
+        let token = self.token.as_ref().map(|token| token.name.as_str());
+        let certificate = self.certificate.as_ref().map(GrantedCertificate::name);
+
+        stored.chain(token).chain(certificate).all(|name| endpoint.credentials.contains(name))
+    }
+
     /// Returns whether `policy` gives the names of the token and the certificate the same meaning.
     pub(super) fn are_declared_by(&self, policy: &Policy) -> bool {
         self.token.as_ref().is_none_or(|token| token.is_declared_by(policy))
             && self.certificate.as_ref().is_none_or(|certificate| certificate.is_declared_by(policy))
+    }
+
+    fn add_stored(&mut self, credential: Arc<Credential>, form: CredentialForm) -> Result<(), CredentialDenialReason> {
+        if form == CredentialForm::Certificate {
+            self.certificate = Some(GrantedCertificate::from_stored(credential)?);
+            return Ok(());
+        }
+
+        if !Injection::is_compatible(&credential, &form) {
+            return Err(CredentialDenialReason::Form);
+        }
+
+        self.stored.push(GrantedCredential { credential, form });
+        Ok(())
     }
 }
 
@@ -149,40 +188,36 @@ pub(super) fn for_decision(
     decision: &Decision,
     credentials: &Credentials,
     endpoint: Option<&EndpointSpec>,
-) -> Result<Option<Arc<CallCredentials>>, CredentialDenialReason> {
+) -> Result<Option<Arc<CallCredentials>>, CredentialDenial> {
     if !decision.allow || decision.credential.is_empty() {
         return Ok(None);
     }
 
     let mut granted = CallCredentials::default();
     for name in names(policy, input, decision) {
-        let declaration = check_declaration(policy, input, decision, name)?;
-        let endpoint =
-            endpoint.filter(|endpoint| endpoint.credentials.contains(name)).ok_or(CredentialDenialReason::Pod)?;
+        let deny = |cause| CredentialDenial { name: name.to_owned(), cause };
+
+        let declaration = check_declaration(policy, input, decision, name).map_err(deny)?;
+        let endpoint = endpoint
+            .filter(|endpoint| endpoint.credentials.contains(name))
+            .ok_or_else(|| deny(CredentialDenialReason::Pod))?;
 
         match (declaration.form.clone(), &declaration.token) {
             (CredentialForm::Svid, None) => granted.certificate = Some(GrantedCertificate::Svid(name.to_owned())),
-            (CredentialForm::Certificate, None) => {
-                let credential = credentials.get(&endpoint.workload, name)?;
-                granted.certificate = Some(GrantedCertificate::from_stored(credential)?);
-            }
             (form, None) => {
-                let credential = credentials.get(&endpoint.workload, name)?;
-                if !Injection::is_compatible(&credential, &form) {
-                    return Err(CredentialDenialReason::Form);
-                }
-                granted.stored.push(GrantedCredential { credential, form });
+                let credential = credentials.get(&endpoint.workload, name).map_err(|reason| deny(reason.into()))?;
+                granted.add_stored(credential, form).map_err(deny)?;
             }
             (form @ (CredentialForm::Bearer | CredentialForm::Header { .. }), Some(source)) => {
                 let terms = token_terms(policy, input, source);
                 granted.token = Some(GrantedToken { name: name.to_owned(), form, terms });
             }
-            (_, Some(_)) => return Err(CredentialDenialReason::Form),
+            (_, Some(_)) => return Err(deny(CredentialDenialReason::Form)),
         }
-    }
 
-    if granted.token.is_some() && !granted.stored.is_empty() {
-        return Err(CredentialDenialReason::Form);
+        if granted.token.is_some() && !granted.stored.is_empty() {
+            return Err(deny(CredentialDenialReason::Form));
+        }
     }
 
     Ok(Some(Arc::new(granted)))

@@ -17,21 +17,21 @@ use nova_audit::{DetailCode, Direction, Phase, Reason, TOKEN_RULE, Verdict};
 use nova_engine::data::{AppCredentials, CredentialForm, EgressTarget, UpstreamTls};
 use nova_engine::decision::{Decision, DecisionReason};
 use nova_engine::engine::{CaCertificates, Evaluator, Policy};
-use nova_engine::input::{Input, McpMessage};
+use nova_engine::input::{FilteredContent, Input, McpMessage};
 use nova_engine::transport::PortClaim;
 
 use self::cache::DecisionCache;
 use self::credential::CallCredentials;
 pub use self::credential::CredentialDenialReason;
-pub(crate) use self::credential::{GrantedCertificate, GrantedToken};
+pub(crate) use self::credential::{CredentialDenial, GrantedCertificate, GrantedToken};
 use self::outcome::{Evaluation, Outcome};
 pub(crate) use self::route::Router;
 pub(crate) use self::zone::{Answer, Zone};
 use crate::audit::{AuditSink, Record};
 use crate::conn::{CloseWatcher, ConnectionEvent};
 use crate::credentials::{Credentials, GrantedCredential};
-use crate::endpoint::EndpointSpec;
 use crate::endpoint::services::Route;
+use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::limits::memory::uncharged;
 use crate::net::stream::PlaintextProof;
 use crate::policy::active::PolicyCell;
@@ -51,13 +51,24 @@ pub struct Permit {
     only_http1: bool,
     /// The client asked the proxy for an `https://` URL, or its TLS was intercepted.
     is_https: bool,
+    /// The app has started its own TLS in the tunnel since the decision.
+    has_app_tls: bool,
 }
 
 impl Permit {
     fn new(evaluation: Evaluation, endpoint: &Arc<EndpointSpec>, credentials: Option<Arc<CallCredentials>>) -> Self {
         let Evaluation { input, outcome } = evaluation;
         let endpoint = Arc::clone(endpoint);
-        Self { input, outcome, endpoint, credentials, route: None, only_http1: false, is_https: false }
+        Self {
+            input,
+            outcome,
+            endpoint,
+            credentials,
+            route: None,
+            only_http1: false,
+            is_https: false,
+            has_app_tls: false,
+        }
     }
 
     /// Narrows the permit to the addresses of a Service. A route to any other host or port than the authorized one is
@@ -82,6 +93,11 @@ impl Permit {
     /// Restricts the request to HTTP/1.1, because its target has characters that only the HTTP/1.1 validator can write.
     pub(crate) fn require_http1(self) -> Self {
         Self { only_http1: true, ..self }
+    }
+
+    /// Notes that the app has started its own TLS in the tunnel, for later re-authorizations.
+    pub(crate) fn mark_app_tls(&mut self) {
+        self.has_app_tls = true;
     }
 
     /// Returns whether the request must be sent over HTTP/1.1, because of an upgrade or its target.
@@ -303,9 +319,15 @@ impl Decider {
         let credentials = match credential::for_decision(&policy, input, decision, &self.credentials, endpoint) {
             Ok(credentials) => credentials,
             Err(error) => {
-                record.deny(error.reason());
-                record.set_detail(error.detail());
-                return Err(error.reason());
+                record.deny(error.cause.reason());
+                record.set_detail(error.cause.detail());
+
+                // The app sees the fault, and must not learn of other pods' credentials.
+                if record.endpoint().credentials.contains(&error.name) {
+                    record.set_fault(error.to_string());
+                }
+
+                return Err(error.cause.reason());
             }
         };
 
@@ -349,9 +371,13 @@ impl Decider {
         PortClaim::of_https(policy.data(), &https.input, https.decision()) > http_claim
     }
 
-    /// Returns whether the active policy still allows `permit`. Without an active policy, new calls are denied but open
-    /// ones continue.
-    pub fn still_allows(&self, permit: &Permit) -> bool {
+    /// Returns whether the active policy still allows `permit`, and its `endpoint` still lists its credentials. Without
+    /// an active policy, new calls are denied but open ones continue.
+    pub fn still_allows(&self, permit: &Permit, endpoint: &Endpoint) -> bool {
+        if permit.credentials.as_ref().is_some_and(|granted| !granted.are_listed_by(&endpoint.spec())) {
+            return false;
+        }
+
         let Some(policy) = self.current_policy() else { return true };
         // A decision depends only on the bundle and the input.
         if Arc::as_ptr(&policy) == permit.outcome.policy.as_ptr() {
@@ -363,6 +389,12 @@ impl Decider {
         if evaluation.decision().reason == DecisionReason::NeedsMcpMessage {
             // The body has gone unread, so a new tool rule leaves the request to the others.
             let input = Input::clone(&permit.input).with_mcp(&McpMessage::new(McpMessage::UNPARSED));
+            evaluation = self.evaluate(&policy, pod_uid, &input);
+        }
+
+        if permit.has_app_tls && !evaluation.decision().credential.is_empty() {
+            // A new TCP rule with a client certificate leaves the app's own TLS to the others.
+            let input = Input::clone(&permit.input).carrying(FilteredContent::AppTls);
             evaluation = self.evaluate(&policy, pod_uid, &input);
         }
 
@@ -444,16 +476,21 @@ pub(crate) fn check_credential(
     decision: &Decision,
     credentials: &Credentials,
     endpoint: Option<&EndpointSpec>,
-) -> Result<(), CredentialDenialReason> {
+) -> Result<(), CredentialDenial> {
     credential::for_decision(policy, input, decision, credentials, endpoint).map(drop)
 }
 
 /// Resolves when the stream or request authorized by `permit` must be aborted. A drain lets it finish.
-pub(crate) async fn until_revoked(watcher: &mut CloseWatcher, decider: &Decider, permit: &Permit) -> Reason {
+pub(crate) async fn until_revoked(
+    watcher: &mut CloseWatcher,
+    decider: &Decider,
+    permit: &Permit,
+    endpoint: &Endpoint,
+) -> Reason {
     loop {
         match watcher.next().await {
             // Every watcher starts with this event, since the policy may have changed during the dial.
-            ConnectionEvent::PolicyChanged if decider.still_allows(permit) => {}
+            ConnectionEvent::PolicyChanged if decider.still_allows(permit, endpoint) => {}
             ConnectionEvent::PolicyChanged => return Reason::PolicyRevoked,
             ConnectionEvent::Closed => return Reason::Draining,
             ConnectionEvent::LifetimeExpired => return Reason::MaxLifetime,

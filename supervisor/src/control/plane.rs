@@ -116,6 +116,9 @@ pub trait PolicyView: Send + Sync + 'static {
 
     /// Returns a receiver that is notified when a bundle is activated or `can_authorize` changes.
     fn watch(&self) -> watch::Receiver<u64>;
+
+    /// Makes open connections check their permits again.
+    fn reauthorize(&self);
 }
 
 impl PolicyView for PolicyCell {
@@ -125,6 +128,10 @@ impl PolicyView for PolicyCell {
 
     fn can_authorize(&self) -> bool {
         Self::can_decide(self)
+    }
+
+    fn reauthorize(&self) {
+        Self::reauthorize(self);
     }
 
     fn revision(&self) -> String {

@@ -300,7 +300,13 @@ impl ControlService {
     fn update(&mut self, spec: EndpointSpec) {
         let key = EndpointKey::from_spec(&spec);
         let Some(running) = self.running.get(&key.pod) else { return };
+
+        let loses_credential = !running.endpoint.spec().credentials.is_subset(&spec.credentials);
         running.endpoint.update(spec);
+        if loses_credential {
+            self.services.policy.reauthorize();
+        }
+
         let spec = running.endpoint.spec();
         self.modify(&key, |desired| desired.spec = spec);
     }

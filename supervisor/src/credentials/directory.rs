@@ -181,6 +181,11 @@ impl CredentialSource for DirectorySource {
         ready(()).boxed()
     }
 
+    fn missing_value_remedy(&self, workload: &Workload, name: &str) -> Option<String> {
+        let [path, _] = paths(workload, name);
+        Some(format!("write it to {}", self.dir.join(path).display()))
+    }
+
     fn cached(&self) -> Vec<Arc<Credential>> {
         self.entries.load().values().map(|entry| Arc::clone(&entry.credential)).collect()
     }

@@ -95,6 +95,7 @@ impl Credential {
         let validity = &self.certificate()?.validity;
         let lifetime = validity.end.duration_since(validity.start).unwrap_or_default();
         let state = match validity.end.duration_since(now) {
+            Ok(_) if now < validity.start => "is not valid yet",
             Ok(remaining) if remaining > lifetime.mul_f64(EXPIRY_WARNING_FRACTION) => return None,
             Ok(_) => "expires soon",
             Err(_) => "has expired",
@@ -125,6 +126,11 @@ trait CredentialSource: Component {
 
     /// Waits until each of `names` is known to be present or missing, or the source is unreachable.
     fn wait_for_fetch<'a>(&'a self, workload: &'a Workload, names: &'a BTreeSet<String>) -> BoxFuture<'a, ()>;
+
+    /// Says how to provide a missing value, unless the source's own warnings do.
+    fn missing_value_remedy(&self, _workload: &Workload, _name: &str) -> Option<String> {
+        None
+    }
 
     /// Returns all credentials currently in memory.
     fn cached(&self) -> Vec<Arc<Credential>>;
@@ -165,6 +171,19 @@ impl Credentials {
     /// Returns the current value of credential `name` for `workload`.
     pub fn get(&self, workload: &Workload, name: &str) -> Result<Arc<Credential>, UnavailableReason> {
         self.source.as_ref().ok_or(UnavailableReason::Missing)?.get(workload, name)
+    }
+
+    /// Returns a warning if `workload` has no value for the stored credential `name`.
+    pub(crate) fn missing_value_warning(&self, workload: &Workload, name: &str) -> Option<String> {
+        if !matches!(self.get(workload, name), Err(UnavailableReason::Missing)) {
+            return None;
+        }
+
+        let remedy = match &self.source {
+            Some(source) => source.missing_value_remedy(workload, name)?,
+            None => "add a [credentials] section to the configuration".to_owned(),
+        };
+        Some(format!("credential {name} has no value: {remedy}"))
     }
 
     pub(crate) fn any_stale(&self, endpoint: &EndpointSpec) -> bool {

@@ -33,6 +33,11 @@ impl PolicyCell {
     /// Activates `policy` and wakes every open connection to be re-authorized.
     pub fn activate(&self, policy: Option<Arc<Policy>>) {
         self.active.store(policy);
+        self.reauthorize();
+    }
+
+    /// Wakes every open connection to be re-authorized.
+    pub(crate) fn reauthorize(&self) {
         self.changed.send_modify(|count| *count += 1);
     }
 

@@ -248,6 +248,8 @@ impl PolicyView for FakePolicy {
     fn watch(&self) -> watch::Receiver<u64> {
         self.0.subscribe()
     }
+
+    fn reauthorize(&self) {}
 }
 
 /// The control service, wired to fakes.

@@ -8,6 +8,7 @@ use nova_audit::{Direction, Reason, RecordKind};
 use nova_engine::input::Input;
 use nova_supervisor::audit::{AuditSink, Record};
 use nova_supervisor::authz::{Decider, Permit};
+use nova_supervisor::endpoint::Endpoint;
 use nova_supervisor::policy::bundles::FeedOutcome;
 use nova_supervisor_config::{AuditConfig, Mode, NodeConfig};
 use nova_testkit::bundles::{BundleFixture, NODE, ONLY_A, X_READS_A, now};
@@ -68,11 +69,12 @@ fn revokes_permit_when_rule_is_removed() {
     assert_eq!(feed.offer(&node.bundle(1, ONLY_A), now()), FeedOutcome::Activated(1));
 
     let (decider, sink) = new_decider(&node, &node.dir.path().join("audit.jsonl"));
+    let endpoint = Endpoint::new(spec("x", "dev.invalid"));
     let permit = decide_request(&decider, &sink).unwrap();
     assert_eq!(feed.offer(&node.bundle(2, ONLY_A), now()), FeedOutcome::Activated(2));
-    assert!(decider.still_allows(&permit), "the new bundle has the same grant");
+    assert!(decider.still_allows(&permit, &endpoint), "the new bundle has the same grant");
 
     let only_b = ONLY_A.replace("workload: service-a", "workload: b");
     assert_eq!(feed.offer(&node.bundle(3, &only_b), now()), FeedOutcome::Activated(3));
-    assert!(!decider.still_allows(&permit));
+    assert!(!decider.still_allows(&permit, &endpoint));
 }

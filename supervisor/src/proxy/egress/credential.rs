@@ -93,7 +93,7 @@ pub(super) async fn complete_injection(
     let (bytes, buffer_permit) = buffer_body(guest, body, record).await?;
 
     // The policy may have changed while the body was being read.
-    if !guest.egress.decider.still_allows(permit) {
+    if !guest.egress.decider.still_allows(permit, &guest.endpoint) {
         return Err(Reason::PolicyRevoked);
     }
 
@@ -141,7 +141,7 @@ async fn inject_token(
 
     // The policy may have changed while the token was being fetched.
     let decider = &guest.egress.decider;
-    if !decider.still_allows(permit) {
+    if !decider.still_allows(permit, &guest.endpoint) {
         return Err(Reason::PolicyRevoked);
     }
 
@@ -224,8 +224,11 @@ async fn buffer_body(
 
 fn reject(error: InjectionError, record: &mut Record) -> Reason {
     record.set_detail(error.detail());
-    if error == InjectionError::Placeholder {
-        record.set_fault(PLACEHOLDER_MESSAGE.to_owned());
+    match error {
+        InjectionError::Placeholder => record.set_fault(PLACEHOLDER_MESSAGE.to_owned()),
+        // The message of its status has the remedy.
+        InjectionError::BodySize => {}
+        _ => record.set_fault(error.to_string()),
     }
 
     match error {

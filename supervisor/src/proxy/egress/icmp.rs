@@ -92,7 +92,7 @@ async fn decide_and_ping(guest: &GuestConnection, echo: Echo, mut record: Record
     let mut close_watcher = CloseWatcher::new(&guest.endpoint, &egress.policy);
     let result = tokio::select! {
         biased;
-        revoked = until_revoked(&mut close_watcher, &egress.decider, &permit) => Err(revoked),
+        revoked = until_revoked(&mut close_watcher, &egress.decider, &permit, &guest.endpoint) => Err(revoked),
         reply = pending.wait_for_reply() => reply.inspect_err(|reason| record.fail(*reason)),
     };
 

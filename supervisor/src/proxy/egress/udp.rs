@@ -136,7 +136,7 @@ impl UdpFlow {
         // Forwarding comes last, because a busy flow exhausts the cooperative budget of its task.
         let error = tokio::select! {
             biased;
-            reason = until_revoked(&mut close_watcher, &guest.egress.decider, permit) => return reason,
+            reason = until_revoked(&mut close_watcher, &guest.egress.decider, permit, &guest.endpoint) => return reason,
             _ = stage.wait_for(|stage| *stage >= EndpointStage::Draining), if !is_draining => return Reason::Draining,
             () = self.until_idle(idle_timeout) => return Reason::IdleTimeout,
             error = self.forward(reader, writer) => error,

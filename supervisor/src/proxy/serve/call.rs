@@ -187,7 +187,9 @@ impl CallState {
                 Reason::BodyTimeout => record.reject(reason),
                 Reason::CredentialUnavailable => {
                     record.reject(reason);
-                    record.set_detail(credentials::InjectionError::ChunkSignatures.detail());
+                    let error = credentials::InjectionError::ChunkSignatures;
+                    record.set_detail(error.detail());
+                    record.set_fault(error.to_string());
                 }
                 _ if meter.is_aborted() => {
                     record.set_close_reason(Reason::Aborted);

@@ -298,7 +298,7 @@ pub(crate) async fn serve(
 }
 
 fn still_allows(side: &impl ProxySide, call: &CallState) -> bool {
-    call.active_permit().is_none_or(|permit| side.decider().still_allows(&permit))
+    call.active_permit().is_none_or(|permit| side.decider().still_allows(&permit, side.endpoint()))
 }
 
 /// Forwards an authorized request and returns the upstream's response, or an error response if that fails. After a 101,

@@ -37,7 +37,7 @@ pub(super) async fn proxy_upgraded(
     let revoked = async {
         tokio::select! {
             biased;
-            reason = until_revoked(close_watcher, side.decider(), &permit) => reason,
+            reason = until_revoked(close_watcher, side.decider(), &permit, side.endpoint()) => reason,
             reason = side.until_expired(&permit) => reason,
             () = until_distrusted(callee.as_deref()) => Reason::UpstreamIdentity,
         }

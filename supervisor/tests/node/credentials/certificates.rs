@@ -135,11 +135,18 @@ fn tunnel(node: &Node) -> GuestStream {
     node.open_tunnel(POD_X, "api.test:9443")
 }
 
-fn call_with_own_tls(node: &Node) -> HttpResponse {
+fn start_own_tls(node: &Node) -> StreamOwned<ClientConnection, GuestStream> {
     let client = ClientConnection::new(client_config(None), "api.test".try_into().unwrap()).unwrap();
-    let mut tls = StreamOwned::new(client, tunnel(node));
-    tls.write_all(REQUEST.as_bytes()).unwrap();
-    read_response(&mut tls).unwrap()
+    StreamOwned::new(client, tunnel(node))
+}
+
+fn round_trip(stream: &mut (impl Read + Write)) -> HttpResponse {
+    stream.write_all(REQUEST.as_bytes()).unwrap();
+    read_response(stream).unwrap()
+}
+
+fn call_with_own_tls(node: &Node) -> HttpResponse {
+    round_trip(&mut start_own_tls(node))
 }
 
 #[track_caller]
@@ -234,6 +241,32 @@ fn denies_expired_client_certificate() {
 }
 
 #[test]
+fn explains_missing_certificate() {
+    let (node, _server) = start(rules(json!({})));
+    let secrets = node.dir.path().join("secrets");
+
+    fs::rename(secrets.join("bank"), secrets.join("bank.pem")).unwrap();
+    node.wait_for_warning("credential bank has no value: write it to");
+
+    let denied = call(&node, POD_X, "/both");
+    assert!(denied.text().contains("credential bank has no value on this node"), "{denied:?}");
+
+    let record = node.egress_record(&denied);
+    let replay = node.cli(&["replay", record["decision_id"].as_str().unwrap()]);
+    let replay = String::from_utf8(replay.stdout).unwrap();
+    assert!(replay.contains("uses credential bank") && !replay.contains("http://"), "{replay}");
+}
+
+#[test]
+fn warns_of_premature_certificate() {
+    let (node, _server) = start(rules(json!({})));
+    let premature = svids::issue_for_one_hour(&node.ca, "x", SystemTime::now() + 2 * svids::HOUR);
+
+    write_secret(node.dir.path(), "bank", &pem(&premature));
+    node.wait_for_warning("the client certificate of credential bank is not valid yet");
+}
+
+#[test]
 fn never_injects_private_key() {
     let (node, server) = start(rules(json!({})));
     node.publish_modified(&rules(json!({})), |data| {
@@ -312,6 +345,37 @@ fn tunnel_closes_when_certificate_changes() {
 
     node.publish(&tcp_rules("bank", "").replace("form: certificate", "form: svid"));
     link.wait_closed();
+}
+
+#[test]
+fn tunnel_closes_when_certificate_is_unlisted() {
+    let (node, _server) = start(tcp_rules("mesh", ""));
+    let mut link = tunnel(&node);
+    let mut other = node.open_tunnel(POD_B, "api.test:9443");
+    assert_eq!(link.round_trip(REQUEST).text(), X);
+
+    node.edit_endpoint("x", json!({"credentials": ["bank"]}));
+    link.wait_closed();
+
+    node.expect_record(&[("kind", "close"), ("workload", "x"), ("close", "policy_revoked")]);
+    assert_eq!(other.round_trip(REQUEST).text(), B);
+}
+
+#[test]
+fn new_certificate_keeps_app_tls_open() {
+    let with_certificate = tcp_rules("mesh", ANY_HOST);
+    let (node, _server) = start(yaml_patch::edit(&with_certificate, json!({"rules": {"tcp": null}})));
+
+    let mut plaintext = tunnel(&node);
+    let mut tls = start_own_tls(&node);
+    assert_eq!(round_trip(&mut tls).text(), ANONYMOUS);
+
+    // The node's only thread re-authorizes both tunnels.
+    node.publish(&with_certificate);
+    plaintext.wait_closed();
+
+    assert_eq!(tunnel(&node).round_trip(REQUEST).text(), X);
+    assert_eq!(round_trip(&mut tls).text(), ANONYMOUS);
 }
 
 #[test]

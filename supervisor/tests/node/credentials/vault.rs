@@ -63,10 +63,13 @@ fn injects_and_rotates_per_workload_secrets() {
     };
 
     node.edit_endpoint("b", json!({"credentials": []}));
-    wait_until("b's requests are denied", || injected_token(&node, &server, POD_B).is_none());
-    let before = b_fetches_after_two_rounds();
-    assert!(before > 0);
-    assert_eq!(b_fetches_after_two_rounds(), before);
+    wait_until("b's secret is no longer fetched", || {
+        let before = b_fetches_after_two_rounds();
+        before > 0 && b_fetches_after_two_rounds() == before
+    });
+
+    // An earlier request could have been in progress, and would have been aborted.
+    assert_eq!(injected_token(&node, &server, POD_B), None);
     assert_eq!(fetch_count("service-a/bearer"), 0, "unlisted secrets should not be fetched");
 }
 

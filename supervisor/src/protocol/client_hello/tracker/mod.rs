@@ -180,6 +180,11 @@ impl<'a> SniTracker<'a> {
             && self.pending.len() < MAX_HELLO_LEN
     }
 
+    /// Returns whether a ClientHello has passed the check.
+    pub(crate) fn has_client_hello(&self) -> bool {
+        self.hellos > 0
+    }
+
     /// Returns whether the rest of the tunnel needs no checks.
     pub fn is_done(&self) -> bool {
         self.state == State::Done

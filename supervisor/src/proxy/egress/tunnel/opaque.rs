@@ -18,7 +18,7 @@ use crate::tls::{Callee, until_distrusted};
 
 pub(super) async fn run(
     guest: &GuestConnection,
-    permit: Permit,
+    mut permit: Permit,
     upstream: Stream,
     client: PrefixedStream,
     mut record: Record,
@@ -32,10 +32,10 @@ pub(super) async fn run(
     let limits = CopyLimits::new(&guest.endpoint, &guest.spec, Flow::FromGuest);
 
     let callee = upstream.callee().cloned();
-    let until_terminated = async |close_watcher: &mut CloseWatcher| {
+    let until_terminated = async |close_watcher: &mut CloseWatcher, permit: &Permit| {
         tokio::select! {
             biased;
-            reason = until_revoked(close_watcher, &guest.egress.decider, &permit) => reason,
+            reason = until_revoked(close_watcher, &guest.egress.decider, permit, &guest.endpoint) => reason,
             () = until_distrusted(callee.as_deref()) => Reason::UpstreamIdentity,
         }
     };
@@ -43,7 +43,7 @@ pub(super) async fn run(
     let mut opening = TunnelOpening::new(client, upstream);
     let checked = tokio::select! {
         biased;
-        reason = until_terminated(&mut close_watcher) => Err(OpeningError::Closed(reason)),
+        reason = until_terminated(&mut close_watcher, &permit) => Err(OpeningError::Closed(reason)),
         checked = opening.check(expected_tls(guest, &permit), &limits) => checked,
     };
 
@@ -58,9 +58,13 @@ pub(super) async fn run(
         }
     }
 
+    if opening.has_client_hello {
+        permit.mark_app_tls();
+    }
+
     let mut record = record.into_sent();
     let outcome =
-        copy_bidirectional(opening.caller, opening.callee, limits, until_terminated(&mut close_watcher)).await;
+        copy_bidirectional(opening.caller, opening.callee, limits, until_terminated(&mut close_watcher, &permit)).await;
     record.add_bytes(outcome.from_caller, outcome.to_caller);
     record_close(guest, outcome.close, callee.as_deref(), &mut record);
 }

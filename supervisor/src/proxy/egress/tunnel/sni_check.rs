@@ -27,6 +27,8 @@ pub(super) struct TunnelOpening {
     pub(super) from_caller: u64,
     /// Bytes forwarded to the caller.
     pub(super) to_caller: u64,
+    /// Whether the caller has sent a ClientHello that passed the check.
+    pub(super) has_client_hello: bool,
 }
 
 /// The reason a tunnel ended during its opening phase.
@@ -39,7 +41,7 @@ pub(super) enum OpeningError {
 
 impl TunnelOpening {
     pub(super) fn new(caller: PrefixedStream, callee: Stream) -> Self {
-        Self { caller: caller.into(), callee: callee.into(), from_caller: 0, to_caller: 0 }
+        Self { caller: caller.into(), callee: callee.into(), from_caller: 0, to_caller: 0, has_client_hello: false }
     }
 
     /// Forwards data until the client can send no further ClientHello. Unsent client bytes remain buffered in `caller`.
@@ -89,6 +91,7 @@ impl TunnelOpening {
         }
 
         self.caller.prefix = tracker.take_checked().into();
+        self.has_client_hello = tracker.has_client_hello();
         Ok(())
     }
 }

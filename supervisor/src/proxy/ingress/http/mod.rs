@@ -153,7 +153,7 @@ impl ProxySide for Connection<'_> {
     }
 
     fn is_still_allowed(&self) -> bool {
-        self.ingress.decider.still_allows(self.connect_permit)
+        self.ingress.decider.still_allows(self.connect_permit, self.endpoint())
     }
 
     fn may_forward_directly(&self) -> bool {
