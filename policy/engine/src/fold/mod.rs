@@ -14,7 +14,7 @@
 //! The candidates of a pair, ceilings and the tenant's mode do not depend on the path. The patterns are taken from every
 //! table in which the policy looks for candidates, so the argument does not depend on how hosts and peers are matched.
 //!
-//! A new use of the path, in the Rego or in [`reference`](crate::reference), must keep this table true.
+//! A new use of the path, in the Rego or in [`crate::reference`], must keep this table true.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
