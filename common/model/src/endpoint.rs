@@ -47,6 +47,8 @@ pub struct Endpoint<G = Guest> {
     pub guest: G,
     /// The desired state.
     pub state: State,
+    /// Whether the app is about to stop, so that clients should move to another replica.
+    pub is_terminating: bool,
     /// The schedule of the app's health checks.
     pub health: HealthPlan,
     /// The probes that the node may request on [`crate::PROBE_PORT`].
@@ -144,6 +146,7 @@ impl<G> Endpoint<G> {
             other_ip: self.other_ip,
             guest,
             state: self.state,
+            is_terminating: self.is_terminating,
             health: self.health,
             probes: self.probes,
             drain_timeout: self.drain_timeout,

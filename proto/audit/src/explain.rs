@@ -292,8 +292,8 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
             String::from("This user may not send pings. Add its group to the sysctl net.ipv4.ping_group_range.")
         }
         Reason::GuestRefused => format!(
-            "Nothing in {workload} listened on {port}. The app may still have been starting, or may use another \
-             port."
+            "Nothing in {workload} listened on {port}. The app may have been starting or stopping, or may use \
+             another port."
         ),
         Reason::GuestUnreachable => format!("{workload} is starting or has stopped."),
         Reason::Unsupported => String::from("This method or protocol is never forwarded."),

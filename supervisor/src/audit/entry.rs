@@ -132,7 +132,7 @@ impl Entry {
     pub(crate) fn set_route(&mut self, route: &Route) {
         self.set_dest(route.host.as_str(), route.port);
         let dialed = Authority::new(&route.dialed, route.alias.port);
-        self.event.dest.service = Some((route.service.is_named().then(|| Arc::clone(&route.alias.service)), dialed));
+        self.event.dest.service = Some((route.is_through_service().then(|| Arc::clone(&route.alias.service)), dialed));
     }
 
     pub(crate) fn set_dialed_addr(&mut self, addr: SocketAddr) {

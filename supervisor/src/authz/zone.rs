@@ -45,11 +45,10 @@ impl Zone<'_> {
         }
 
         let matches = self.router.find(&host, 0);
-        if matches.is_empty() {
-            return self.is_missing(&host).then_some(Answer::NoSuchName);
-        }
-
-        let Match { service, pod } = matches.iter().find(|found| self.is_visible(&found.service))?;
+        let Some(Match { service, pod }) = matches.iter().find(|found| self.is_visible(&found.service)) else {
+            let is_missing = (matches.is_empty() && self.is_missing(&host)) || self.names_absent_member(&host);
+            return is_missing.then_some(Answer::NoSuchName);
+        };
         if pod.is_none() && !service.is_headless() {
             return Some(a_records(service.cluster_ips.iter().copied().filter_map(ipv4).collect()));
         }
@@ -62,7 +61,7 @@ impl Zone<'_> {
         let addresses = self.visible_backends(service).flat_map(|backend| backend.addresses(pod.as_ref()));
         let addresses: Vec<_> = addresses.filter_map(ipv4).collect();
         // For a short name, the resolver would go on to the node's search domains, where every name has an address.
-        if addresses.is_empty() && self.router.services.is_cluster_name(queried) {
+        if addresses.is_empty() && (self.router.services.is_cluster_name(queried) || self.names_absent_member(&host)) {
             return Some(Answer::NoSuchName);
         }
         Some(a_records(addresses))
@@ -146,9 +145,25 @@ impl Zone<'_> {
         }
     }
 
+    /// Returns whether `host` is the name of an absent pod, with or without a search domain. A resolver tries each of
+    /// those in turn, so all must fail. Otherwise software that gossips addresses could spread a synthetic one.
+    fn names_absent_member(&self, host: &Host) -> bool {
+        if !starts_with_member_name(host) || self.router.targets(host).next().is_some() {
+            return false;
+        }
+
+        let shorter = self.router.services.strip_later_search_domains(host);
+        let names = std::iter::once(host.clone()).chain(shorter);
+        names.flat_map(|name| self.router.find(&name, 0)).any(|Match { service, pod }| {
+            let is_absent = pod.is_some_and(|pod| !service.has_pod(pod.as_str()));
+            is_absent && (service.is_in(self.router.tenant()) || self.is_visible(&service))
+        })
+    }
+
     fn is_visible(&self, service: &Service) -> bool {
         let is_outside_visible = || service.is_named() && self.may_look_up(&service.host);
-        service.external_name.is_none() && (self.visible_backends(service).next().is_some() || is_outside_visible())
+        let has_visible_backend = || service.backend_hosts().any(|host| self.may_look_up(host));
+        service.external_name.is_none() && (has_visible_backend() || is_outside_visible())
     }
 
     fn visible_backends<'s>(&self, service: &'s Service) -> impl Iterator<Item = &'s Backend> {
@@ -163,6 +178,13 @@ impl Zone<'_> {
 /// Returns whether a rule for `host` works only if the supervisor sees that name, and not an address.
 fn needs_name(host: &Host, target: &EgressTarget) -> bool {
     target.intercepts() || host.kind() == HostKind::Public
+}
+
+/// Returns whether the first label of `host` ends in a number, like `db-0` or `10-0-0-7`. Other names that have a
+/// Service's name in second place are more likely to be external, like `primary.db.example.com`.
+fn starts_with_member_name(host: &Host) -> bool {
+    let label = host.as_str().split('.').next().unwrap_or_default();
+    label.rsplit_once('-').is_some_and(|(_, ordinal)| ordinal.parse::<u32>().is_ok())
 }
 
 fn is_queried(question: &Question, port: &ServicePort) -> bool {

@@ -1,5 +1,5 @@
-//! Watches for events that close a connection early: drain, ill health, certificate expiry, eviction and policy
-//! changes.
+//! Watches for events that close a connection early: drain, termination, ill health, certificate expiry, eviction and
+//! policy changes.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -32,8 +32,8 @@ const MIN_UNHEALTHY_AGE: Duration = Duration::from_secs(1);
 pub enum ConnectionEvent {
     /// The policy has changed or the connection has reached its lifetime. Re-authorize it.
     PolicyChanged,
-    /// The endpoint or port is draining, or the endpoint is unhealthy. Finish in-flight requests and accept no new
-    /// ones.
+    /// The endpoint or port is draining, or the endpoint is terminating or unhealthy. Finish in-flight requests and
+    /// accept no new ones.
     Draining,
     /// The peer's certificate has expired or the connection is being evicted. Shut down gracefully.
     Shutdown(Reason),
@@ -96,9 +96,9 @@ async fn port_changed(port: &mut Option<watch::Receiver<PortStage>>) {
 }
 
 /// Resolves when a connection to an unhealthy endpoint becomes old enough to close.
-async fn min_age_reached(health: Option<&(Arc<Endpoint>, Instant)>, is_closing: bool) {
-    match health {
-        Some((endpoint, keep_until)) if !is_closing && endpoint.is_unhealthy() => sleep_until(*keep_until).await,
+async fn min_age_reached(app: Option<&AppWatcher>, is_closing: bool) {
+    match app {
+        Some(app) if !is_closing && app.endpoint.is_unhealthy() => sleep_until(app.keep_until).await,
         _ => std::future::pending().await,
     }
 }
@@ -139,9 +139,25 @@ pub struct CloseWatcher {
     peer: Option<PeerWatcher>,
     revocation: Option<LocalBoxFuture<'static, ()>>,
     eviction: Option<EvictionHandle>,
-    /// The endpoint whose health is watched, and the time until which the connection is kept regardless.
-    health: Option<(Arc<Endpoint>, Instant)>,
+    app: Option<AppWatcher>,
     lifetime: LifetimeTimer,
+}
+
+/// Decides when an HTTP client should look for another replica.
+struct AppWatcher {
+    endpoint: Arc<Endpoint>,
+    /// The time until which the connection is kept although the endpoint is unhealthy.
+    keep_until: Instant,
+    /// Whether the client stays with this replica for as long as its connection is open.
+    is_client_pinned: bool,
+}
+
+impl AppWatcher {
+    /// A terminating endpoint has no minimum age. Every response then announces the close, and no request can cross it.
+    fn should_move_client(&self) -> bool {
+        let is_terminating = self.is_client_pinned && self.endpoint.is_terminating();
+        is_terminating || (self.endpoint.is_unhealthy() && self.keep_until <= Instant::now())
+    }
 }
 
 /// Timer that fires each time a connection reaches its maximum lifetime.
@@ -194,7 +210,7 @@ impl CloseWatcher {
             peer: None,
             revocation: None,
             eviction: None,
-            health: None,
+            app: None,
             lifetime: LifetimeTimer::for_endpoint(endpoint),
         }
     }
@@ -217,10 +233,12 @@ impl CloseWatcher {
         Self { eviction: Some(eviction), ..self }
     }
 
-    /// Drains the connection while `endpoint` is unhealthy, so that its client looks for another replica.
+    /// Drains the connection while `endpoint` is unhealthy, so that its client looks for another replica. A client that
+    /// is pinned to its connection is also moved once the endpoint is terminating.
     #[must_use]
-    pub(crate) fn with_health(self, endpoint: &Arc<Endpoint>) -> Self {
-        Self { health: Some((Arc::clone(endpoint), Instant::now() + MIN_UNHEALTHY_AGE)), ..self }
+    pub(crate) fn with_app(self, endpoint: &Arc<Endpoint>, is_client_pinned: bool) -> Self {
+        let keep_until = Instant::now() + MIN_UNHEALTHY_AGE;
+        Self { app: Some(AppWatcher { endpoint: Arc::clone(endpoint), keep_until, is_client_pinned }), ..self }
     }
 
     /// Returns a callback that marks the connection busy or idle. A busy connection is not evicted.
@@ -266,8 +284,7 @@ impl CloseWatcher {
                 Some(ConnectionEvent::Draining)
             }
             (EndpointStage::EgressOnly | EndpointStage::Serving, PortStage::Open) => {
-                let (endpoint, keep_until) = self.health.as_ref()?;
-                (endpoint.is_unhealthy() && *keep_until <= Instant::now()).then_some(ConnectionEvent::Draining)
+                self.app.as_ref()?.should_move_client().then_some(ConnectionEvent::Draining)
             }
         }
     }
@@ -298,7 +315,7 @@ impl CloseWatcher {
                 biased;
                 changed = self.stage.changed() => if changed.is_err() { return ConnectionEvent::Closed },
                 () = port_changed(&mut self.port) => {}
-                () = min_age_reached(self.health.as_ref(), current.is_some()) => {}
+                () = min_age_reached(self.app.as_ref(), current.is_some()) => {}
                 changed = self.policy.changed(), if !self.reauthorization_pending => match changed {
                     Err(_) => return ConnectionEvent::Closed,
                     Ok(()) if std::mem::take(&mut self.is_first_policy_event) => return ConnectionEvent::PolicyChanged,
@@ -384,7 +401,7 @@ mod tests {
         let policy = PolicyCell::default();
         endpoint.advance(EndpointStage::Serving);
         let start = Instant::now();
-        let mut watcher = CloseWatcher::new(&endpoint, &policy).with_health(&endpoint);
+        let mut watcher = CloseWatcher::new(&endpoint, &policy).with_app(&endpoint, true);
         assert_eq!(watcher.next().await, ConnectionEvent::PolicyChanged);
 
         endpoint.set_unhealthy(true);

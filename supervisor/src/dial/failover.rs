@@ -26,6 +26,7 @@ use super::{
 };
 use crate::audit::Record;
 use crate::authz::Permit;
+use crate::endpoint::services::Route;
 use crate::endpoint::{Endpoint, HandshakeKind};
 use crate::limits::addresses::{Address, AddressSet, REFRESH_INTERVAL};
 use crate::limits::circuit_breaker::{Destination, DestinationPermit, DialAttempt};
@@ -108,7 +109,13 @@ impl Dialer {
         let addresses = &state.addresses;
         let record = RefCell::new(record);
         let dial = Dial { dialer: self, permit, caller, target, parent, addresses, capacity, record };
-        dial.run(selection, &mut attempt).await.inspect_err(|failure| {
+        let result = tokio::select! {
+            biased;
+            result = dial.run(selection, &mut attempt) => result,
+            failure = dial.until_removed() => Err(failure),
+        };
+
+        result.inspect_err(|failure| {
             if failure.is_destination_down() {
                 attempt.record_failure(*failure);
             }
@@ -147,6 +154,24 @@ impl Dial<'_> {
             addresses = until_new => addresses,
         };
         self.try_addresses(addresses, selection.without_preference().as_ref().unwrap_or(selection), attempt).await
+    }
+
+    /// Resolves when a workload or Service has no address left. A pod's network is removed before the node agent hears
+    /// of it, so a SYN can be lost without a reset.
+    async fn until_removed(&self) -> UpstreamDialError {
+        let is_listed = self.permit.has_replicas() || self.permit.route().is_some_and(Route::is_outside);
+        if !is_listed {
+            return std::future::pending().await;
+        }
+
+        loop {
+            tokio::time::sleep(REFRESH_INTERVAL).await;
+            if let Err(failure) = Box::pin(self.resolve()).await
+                && failure.means_no_address()
+            {
+                return failure;
+            }
+        }
     }
 
     async fn resolve(&self) -> DialResult<Vec<Arc<Address>>> {

@@ -70,7 +70,7 @@ impl UpstreamDialError {
 
     /// Returns whether a failed resolution shows that the host has no usable address, as opposed to leaving it unknown.
     pub(super) fn means_no_address(self) -> bool {
-        self.reason == Reason::AddressForbidden
+        matches!(self.reason, Reason::AddressForbidden | Reason::Ceiling)
             || matches!(
                 self.detail,
                 Some(DetailCode::NoReadyReplica | DetailCode::DnsNoName | DetailCode::DnsNoAddress)

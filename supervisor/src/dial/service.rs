@@ -16,6 +16,9 @@ use crate::endpoint::owner::AddressOwner;
 use crate::endpoint::services::{Route, Service};
 use crate::net::outbound;
 
+const NO_READY_REPLICA: UpstreamDialError =
+    UpstreamDialError::from_detail(Reason::ResolveFailed, DetailCode::NoReadyReplica);
+
 impl Dialer {
     /// Returns the address that the operator has given a host service.
     pub(super) fn resolve_host_service(&self, host: &Host, port: u16) -> Result<CheckedAddrs, UpstreamDialError> {
@@ -66,7 +69,7 @@ impl Dialer {
         target: &EgressTarget,
         sources: SourceAddrs,
     ) -> Result<CheckedAddrs, UpstreamDialError> {
-        let service = self.endpoints.services().load().current(route);
+        let service = self.endpoints.services().load().current(route).ok_or(NO_READY_REPLICA)?;
         let is_limited = permit.is_audit_only() || permit.ceilings().is_some();
         if is_limited && route.is_outside() && service.is_in(permit.tenant()) {
             return self.resolve_own_service(permit, &service, route, target, sources);
@@ -74,12 +77,10 @@ impl Dialer {
 
         let mut addrs = service.addresses(route);
         shuffle(&mut addrs);
-        let port = addrs
-            .first()
-            .ok_or(UpstreamDialError::from_detail(Reason::ResolveFailed, DetailCode::NoReadyReplica))?
-            .port();
+        let port = addrs.first().ok_or(NO_READY_REPLICA)?.port();
         let ips: Vec<_> = addrs.iter().map(SocketAddr::ip).collect();
         if !route.is_outside() {
+            let ips = self.limit_to_ceilings(permit, &service, ips, port)?;
             return self.check_addresses(&ips, port, target, sources);
         }
 
@@ -124,6 +125,33 @@ impl Dialer {
             return Ok(());
         }
         Err(UpstreamDialError::for_addr(Reason::Ceiling, SocketAddr::new(ip, port.unwrap_or(0))))
+    }
+
+    /// Leaves out the addresses of a workload that were listed by hand and that a ceiling forbids. mTLS would fail
+    /// there, but the attempt already shows whether a port is open. Fails if no address remains.
+    fn limit_to_ceilings(
+        &self,
+        permit: &Permit,
+        service: &Service,
+        ips: Vec<IpAddr>,
+        port: u16,
+    ) -> Result<Vec<IpAddr>, UpstreamDialError> {
+        if permit.ceilings().is_none() {
+            return Ok(ips);
+        }
+
+        let unconfirmed: HashSet<_> = service.unconfirmed_ips().collect();
+        let mut allowed = Vec::new();
+        let mut failure = NO_READY_REPLICA;
+        for ip in ips {
+            let checked = if unconfirmed.contains(&ip) { self.check_ceilings(permit, ip, Some(port)) } else { Ok(()) };
+            match checked {
+                Ok(()) => allowed.push(ip),
+                Err(error) => failure = error,
+            }
+        }
+
+        if allowed.is_empty() { Err(failure) } else { Ok(allowed) }
     }
 
     /// Returns the checked endpoints of a Service of the caller's own tenant, which can list any address. Its cluster
@@ -178,8 +206,7 @@ impl Dialer {
         }
 
         if checked.allowed.is_empty() {
-            let no_replica = UpstreamDialError::from_detail(Reason::ResolveFailed, DetailCode::NoReadyReplica);
-            return Err(checked.forbidden.pop().unwrap_or(no_replica));
+            return Err(checked.forbidden.pop().unwrap_or(NO_READY_REPLICA));
         }
         Ok(checked)
     }

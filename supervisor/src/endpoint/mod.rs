@@ -181,7 +181,16 @@ impl Endpoint {
     /// Replaces the spec within the same generation.
     pub fn update(&self, spec: EndpointSpec) {
         self.links.configure(&spec);
-        self.spec.store(Arc::new(spec));
+        let is_terminating = spec.is_terminating;
+        let previous = self.spec.swap(Arc::new(spec));
+
+        // The watchers of the stage also look at this flag.
+        self.stage.send_if_modified(|_| previous.is_terminating != is_terminating);
+    }
+
+    /// Returns whether the app is about to stop.
+    pub(crate) fn is_terminating(&self) -> bool {
+        self.spec.load().is_terminating
     }
 
     pub fn stage(&self) -> EndpointStage {

@@ -206,6 +206,7 @@ pub(crate) mod tests {
             image_digest: None,
             delivery: None,
             real_addresses: false,
+            is_terminating: false,
             probes: Vec::new(),
         })
     }

@@ -82,6 +82,7 @@ pub(super) fn placement(c: &mut Checker, spec: PodSpec, trust_domain: &str, posi
         other_ip: other_ips.first().copied(),
         guest: (),
         state: state.unwrap_or(State::Ready),
+        is_terminating: spec.terminating,
         health,
         probes,
         drain_timeout: drain_timeout.map_or(DEFAULT_DRAIN_TIMEOUT, Duration::from_millis),

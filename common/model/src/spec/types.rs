@@ -26,6 +26,8 @@ pub struct PodSpec {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub probes: Vec<String>,
     pub state: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub terminating: bool,
     pub drain_timeout_ms: Option<u64>,
     pub boot_token: Option<String>,
     pub dependencies: Vec<DependencySpec>,

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use nova_agent::control::table::ClusterDomains;
 use nova_kube_api::node_config::{NodeConfigSpec, NodeConfigStatus};
 use nova_supervisor_config::PartialConfig;
 use tokio::sync::watch;
@@ -102,8 +103,7 @@ pub(crate) struct Context {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ClusterDns {
     pub(crate) servers: Vec<IpAddr>,
-    /// The cluster domain, such as `cluster.local`.
-    pub(crate) domain: String,
+    pub(crate) domains: ClusterDomains,
 }
 
 /// The problems that keep the node from starting pods, by component.
@@ -113,15 +113,17 @@ pub(crate) struct Health(watch::Sender<BTreeMap<&'static str, String>>);
 impl ClusterDns {
     /// Parses the `resolv.conf` that the kubelet writes for the agent's own pod.
     pub(crate) fn parse(resolv_conf: &str) -> anyhow::Result<Self> {
-        // The search list starts with `<namespace>.svc.<domain>` and `svc.<domain>`.
-        let domain = Self::values(resolv_conf, "search")
+        // The search list starts with `<namespace>.svc.<domain>`, `svc.<domain>` and `<domain>`.
+        let search: Vec<_> = Self::values(resolv_conf, "search").into_iter().map(normalize_domain).collect();
+        let cluster = search
             .get(1)
             .and_then(|suffix| suffix.strip_prefix("svc."))
             .context("no cluster domain in /etc/resolv.conf: set clusterDomain for the kubelet")?;
 
         let addresses = Self::values(resolv_conf, "nameserver");
         let servers = addresses.iter().filter_map(|address| address.parse().ok()).collect();
-        Ok(Self { servers, domain: domain.trim_end_matches('.').to_owned() })
+        let domains = ClusterDomains { cluster: cluster.to_owned(), node: search.iter().skip(3).cloned().collect() };
+        Ok(Self { servers, domains })
     }
 
     /// Returns the values on all lines that start with `keyword`.
@@ -135,6 +137,10 @@ impl ClusterDns {
         }
         values
     }
+}
+
+fn normalize_domain(domain: &str) -> String {
+    domain.trim_end_matches('.').to_ascii_lowercase()
 }
 
 impl Health {
@@ -164,8 +170,9 @@ mod tests {
 
     #[test]
     fn reads_cluster_dns_from_resolv_conf() {
-        let text = "search svc.svc.k8s.example svc.k8s.example k8s.example\nnameserver 10.96.0.10\noptions ndots:5\n";
-        let expected = ClusterDns { servers: vec![[10, 96, 0, 10].into()], domain: "k8s.example".to_owned() };
+        let text = "search svc.svc.k8s.example svc.k8s.example k8s.example Corp.example.\nnameserver 10.96.0.10\n";
+        let domains = ClusterDomains { cluster: "k8s.example".to_owned(), node: vec!["corp.example".to_owned()] };
+        let expected = ClusterDns { servers: vec![[10, 96, 0, 10].into()], domains };
         assert_eq!(ClusterDns::parse(text).unwrap(), expected);
         assert!(ClusterDns::parse("nameserver 192.0.2.1\nsearch example.com\n").is_err());
     }

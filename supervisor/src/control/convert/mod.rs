@@ -98,6 +98,7 @@ fn convert(message: proto::Endpoint, diagnostics: &mut Diagnostics) -> Option<En
         image_digest,
         real_addresses,
         probes,
+        terminating,
     } = message;
 
     let ids = identity(&workload_id, &spiffe_id, diagnostics);
@@ -131,6 +132,7 @@ fn convert(message: proto::Endpoint, diagnostics: &mut Diagnostics) -> Option<En
         other_ip: other_ip?,
         guest: Guest { backend: backend?, boot_token: boot_token? },
         state: state?,
+        is_terminating: terminating,
         health,
         probes: probes?,
         drain_timeout,

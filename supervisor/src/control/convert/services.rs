@@ -25,8 +25,11 @@ pub(crate) fn apply_services(op: &Op, table: &EndpointTable) {
         table.set_node_addresses(addresses.iter().filter_map(|text| errors.check(text, text.parse())).collect());
     }
 
-    if let Some(proto::ServiceUpdate { domain, complete, upsert, remove, upsert_pods, remove_pods }) = services {
+    if let Some(update) = services {
+        let proto::ServiceUpdate { domain, complete, upsert, remove, upsert_pods, remove_pods, search_domains } =
+            update;
         let changes = ServiceChanges {
+            search_domains,
             is_complete: *complete,
             removed: remove,
             changed: upsert.iter().filter_map(|service| convert(service, domain, &mut errors)).collect(),
@@ -62,6 +65,8 @@ fn convert(service: &proto::Service, domain: &str, errors: &mut Errors) -> Optio
         cluster_ips,
         external_name,
         backends,
+        former_backends: Vec::new(),
+        is_removed: false,
     })
 }
 

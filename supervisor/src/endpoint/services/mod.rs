@@ -4,13 +4,14 @@
 //! still applies the SSRF guard and requires the callee's SPIFFE ID.
 
 mod pods;
+mod removed;
 mod service;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use arc_swap::{ArcSwap, Guard};
 use nova_model::host::{Host, HostKind};
@@ -19,6 +20,7 @@ use tokio::sync::Notify;
 
 use self::pods::Pods;
 pub(crate) use self::pods::{Pod, PodKind};
+use self::removed::RemovedAddresses;
 pub(crate) use self::service::{Alias, Backend, PodAddress, Route, Service, ServicePort};
 use super::shards::ShardedMap;
 
@@ -36,6 +38,8 @@ pub(crate) struct ServiceTable {
 /// One atomic change to the [`Services`]. Removals apply first.
 #[derive(Default)]
 pub(crate) struct ServiceChanges<'a> {
+    /// The node's own search domains. They replace the previous ones.
+    pub(crate) search_domains: &'a [String],
     /// Whether all previous Services and pods are removed.
     pub(crate) is_complete: bool,
     pub(crate) removed: &'a [String],
@@ -49,10 +53,12 @@ pub(crate) struct ServiceChanges<'a> {
 pub(crate) struct Services {
     /// `.svc.<cluster domain>`. Empty outside Kubernetes.
     suffix: String,
+    search_domains: Vec<String>,
     by_name: ShardedMap<Arc<str>, Arc<Service>>,
     by_cluster_ip: ShardedMap<IpAddr, Arc<str>>,
     by_pod_ip: ShardedMap<IpAddr, Arc<BTreeSet<Arc<str>>>>,
     pub(crate) pods: Pods,
+    removed: RemovedAddresses,
     pub(crate) host_services: Arc<[HostService]>,
     version: u64,
 }
@@ -77,13 +83,21 @@ impl ServiceTable {
         let current = self.load();
         let mut next = if changes.is_complete { Services::default() } else { Services::clone(&current) };
         next.suffix = format!(".svc.{domain}");
+        next.search_domains = changes.search_domains.to_vec();
         next.host_services = Arc::clone(&current.host_services);
+        next.removed = current.removed.clone();
         next.version = current.version + 1;
+
+        let old_services = current.services_replaced_by(&changes);
+        let old_pods = current.pods_replaced_by(&changes);
 
         for name in changes.removed {
             next.remove(name);
         }
-        for service in changes.changed {
+        for mut service in changes.changed {
+            if let Some(old) = current.by_name.get(&service.name).filter(|_| service.backends.is_empty()) {
+                service.former_backends = old.backend_hosts().cloned().collect();
+            }
             next.insert(service);
         }
 
@@ -94,6 +108,7 @@ impl ServiceTable {
             next.pods.insert(pod);
         }
 
+        next.remember_removed(&old_services, &old_pods, Instant::now());
         self.current.store(Arc::new(next));
         self.changed.notify_waiters();
     }
@@ -141,7 +156,10 @@ impl Services {
             let foreign = others.flat_map(|other| in_tenant(names, other).take(MAX_FOREIGN_CLAIMS));
             services.extend(in_tenant(names, tenant).chain(foreign).filter_map(|name| self.by_name.get(name)).cloned());
         }
-        services.extend(self.pods.at(address).and_then(|pod| Service::for_pod(pod, address)).map(Arc::new));
+        match self.pods.at(address) {
+            Some(pod) => services.extend(Service::for_pod(pod, address).map(Arc::new)),
+            None => services.extend(self.removed.get(address, Instant::now()).take(MAX_FOREIGN_CLAIMS).cloned()),
+        }
 
         services.into_iter().map(|service| Match { service, pod: Some(address.into()) }).collect()
     }
@@ -167,10 +185,27 @@ impl Services {
         Host::parse(host.as_str().strip_suffix(&self.suffix)?.strip_suffix(tenant)?.strip_suffix('.')?).ok()
     }
 
-    /// Returns the Service of `route` now, or at the time of the decision if the route's backend has just left.
-    pub(crate) fn current(&self, route: &Route) -> Arc<Service> {
+    /// Returns the names from which a pod's resolver may have made `host`, by appending one of the search domains that
+    /// follow the pod's namespace.
+    pub(crate) fn strip_later_search_domains(&self, host: &Host) -> impl Iterator<Item = Host> {
+        let cluster = self.suffix.strip_prefix('.');
+        let domains = cluster.into_iter().chain(self.search_domains.iter().map(String::as_str));
+        domains.filter_map(|domain| Host::parse(host.as_str().strip_suffix(domain)?.strip_suffix('.')?).ok())
+    }
+
+    /// Returns the Service of `route` now, or at the time of the decision if the route's pods have just left it.
+    /// Returns `None` if they no longer exist.
+    pub(crate) fn current(&self, route: &Route) -> Option<Arc<Service>> {
         let current = self.by_name.get(&route.alias.service).filter(|service| !service.addresses(route).is_empty());
-        Arc::clone(current.unwrap_or(&route.service))
+        if let Some(current) = current {
+            return Some(Arc::clone(current));
+        }
+
+        let decided = &route.service;
+        let is_listed = |ip: &IpAddr| self.pods.at(*ip).is_some() || self.by_pod_ip.get(ip).is_some();
+        let gone: HashSet<_> = decided.pod_ips().filter(|ip| !is_listed(ip)).collect();
+        let has_address = decided.addresses(route).iter().any(|addr| !gone.contains(&addr.ip()));
+        (has_address && !decided.is_removed).then(|| Arc::clone(decided))
     }
 
     /// Returns the ready addresses of the workload `<name>.<tenant>.nova`, or all if no Service has it as a backend.
@@ -180,7 +215,10 @@ impl Services {
         if backends.peek().is_none() {
             return self.pods.workload_addresses(host);
         }
-        Some(backends.flat_map(|backend| backend.addresses(None)).collect())
+
+        // An address that was listed by hand could be any host's.
+        let addresses = backends.flat_map(|backend| &backend.addresses);
+        Some(addresses.filter(|address| address.is_ready && address.is_pod).map(|address| address.ip).collect())
     }
 
     /// Returns whether `address` is private, and is neither a known pod nor a cluster IP.
@@ -214,6 +252,51 @@ impl Services {
             }
             (label, Some(name), Some(tenant), None) => pod(service(name, tenant)?, label),
             _ => None,
+        }
+    }
+
+    /// Returns the Services that `changes` removes or replaces.
+    fn services_replaced_by(&self, changes: &ServiceChanges<'_>) -> Vec<&Service> {
+        if changes.is_complete {
+            return self.by_name.values().map(Arc::as_ref).collect();
+        }
+
+        let changed = changes.changed.iter().map(|service| &*service.name);
+        let names = changes.removed.iter().map(String::as_str).chain(changed);
+        names.filter_map(|name| self.by_name.get(name)).map(Arc::as_ref).collect()
+    }
+
+    /// Returns the pods that `changes` removes or replaces.
+    fn pods_replaced_by(&self, changes: &ServiceChanges<'_>) -> Vec<&Pod> {
+        if changes.is_complete {
+            return self.pods.iter().collect();
+        }
+
+        let changed = changes.changed_pods.iter().map(|pod| &*pod.uid);
+        let uids = changes.removed_pods.iter().map(String::as_str).chain(changed);
+        uids.filter_map(|uid| self.pods.get(uid)).collect()
+    }
+
+    /// Remembers the addresses that the previous versions of some Services and pods had, and that are now gone.
+    fn remember_removed(&mut self, services: &[&Service], pods: &[&Pod], now: Instant) {
+        self.removed.remove_expired(now);
+
+        for service in services.iter().filter(|service| service.port_count() <= removed::MAX_PORTS) {
+            let is_kept = |ip| self.by_pod_ip.get(ip).is_some_and(|names| names.contains(&service.name));
+            for backend in &service.backends {
+                let lost = backend.addresses.iter().filter(|address| address.is_pod && !is_kept(&address.ip));
+                for address in lost.take(removed::MAX_ENTRIES) {
+                    self.removed.insert(address.ip, service.with_only(backend, address), now);
+                }
+            }
+        }
+
+        for pod in pods {
+            for &ip in pod.ips.iter().filter(|ip| self.pods.at(**ip).is_none()) {
+                if let Some(service) = Service::for_pod(pod, ip) {
+                    self.removed.insert(ip, service, now);
+                }
+            }
         }
     }
 

@@ -48,6 +48,10 @@ impl Pods {
         self.by_uid.get(uid).map(Arc::as_ref)
     }
 
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Pod> {
+        self.by_uid.values().map(Arc::as_ref)
+    }
+
     /// Returns the pod that has `address`. A workload wins, so that a false claim cannot turn off mTLS.
     pub(crate) fn at(&self, address: IpAddr) -> Option<&Pod> {
         self.by_ip.get(&address)?.iter().map(Arc::as_ref).max_by_key(|pod| pod.workload().is_some())

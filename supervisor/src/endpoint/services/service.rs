@@ -25,10 +25,14 @@ pub(crate) struct Service {
     pub bypasses_cluster_ip: bool,
     /// Whether each calling pod keeps to one address.
     pub has_affinity: bool,
+    /// The hosts of the last backends, while there are none.
+    pub former_backends: Vec<Host>,
+    /// Whether this stands for an address that the Service no longer has.
+    pub is_removed: bool,
 }
 
 /// A port that a [`Service`] declares.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct ServicePort {
     /// May be empty.
     pub name: String,
@@ -48,7 +52,7 @@ pub(crate) struct Backend {
 }
 
 /// One address of a [`Backend`].
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct PodAddress {
     pub ip: IpAddr,
     pub hostname: String,
@@ -96,6 +100,32 @@ impl Service {
             ports: Vec::new(),
             bypasses_cluster_ip: false,
             has_affinity: false,
+            former_backends: Vec::new(),
+            is_removed: false,
+        }
+    }
+
+    /// Returns the length of the longest list of ports, the Service's own or a backend's.
+    pub(super) fn port_count(&self) -> usize {
+        let mapped = self.backends.iter().map(|backend| backend.ports.len() + backend.udp_ports.len());
+        mapped.fold(self.ports.len(), usize::max)
+    }
+
+    /// Returns a copy that has only `address`, which is one of `backend`.
+    pub(super) fn with_only(&self, backend: &Backend, address: &PodAddress) -> Self {
+        let backend = Backend {
+            host: backend.host.clone(),
+            ports: backend.ports.clone(),
+            udp_ports: backend.udp_ports.clone(),
+            addresses: vec![address.clone()],
+        };
+
+        Self {
+            full_name: self.full_name.clone(),
+            cluster_ips: self.cluster_ips.clone(),
+            backends: vec![backend],
+            ports: self.ports.clone(),
+            ..Self::new(&self.name, self.host.clone())
         }
     }
 
@@ -119,6 +149,18 @@ impl Service {
         let outside = self.backends.iter().filter(|backend| backend.host == self.host);
         let addresses = outside.flat_map(|backend| &backend.addresses);
         addresses.filter(|address| !address.is_pod).map(|address| address.ip)
+    }
+
+    /// Returns the addresses of workloads that are not known to be those of their pods.
+    pub(crate) fn unconfirmed_ips(&self) -> impl Iterator<Item = IpAddr> {
+        let workloads = self.backends.iter().filter(|backend| backend.host != self.host);
+        let addresses = workloads.flat_map(|backend| &backend.addresses);
+        addresses.filter(|address| !address.is_pod).map(|address| address.ip)
+    }
+
+    /// Returns the hosts of the backends, or those of the last ones if there are none.
+    pub(crate) fn backend_hosts(&self) -> impl Iterator<Item = &Host> {
+        self.backends.iter().map(|backend| &backend.host).chain(&self.former_backends)
     }
 
     /// Returns the port that a rule for the Service outside nova must have to allow a call to `alias`.
@@ -221,6 +263,13 @@ impl Route {
     pub(crate) fn has_addresses_chosen_by(&self, tenant: &str) -> bool {
         let service = &self.service;
         service.is_in(tenant) && (service.uses_cluster_ip(&self.alias) || service.manual_ips().next().is_some())
+    }
+
+    /// Returns whether the Service identifies the destination. The address of a nova pod matches all of the pod's
+    /// Services, even those without the dialed port.
+    pub(crate) fn is_through_service(&self) -> bool {
+        let is_by_address = self.alias.pod.as_ref().is_some_and(|pod| pod.address().is_some());
+        self.is_outside() || (self.service.is_named() && !is_by_address)
     }
 
     /// Returns whether the route leads to the part of a Service that is outside nova.

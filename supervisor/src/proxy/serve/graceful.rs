@@ -13,6 +13,8 @@ use crate::endpoint::Endpoint;
 
 /// How long to wait for one more request after a drain begins.
 const MAX_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// The same for a terminating endpoint. Its app may exit at any moment, and a later request would then fail.
+const TERMINATING_GRACE_PERIOD: Duration = Duration::from_millis(250);
 /// Number of idle checks per grace period. Polling is needed because the end of a response is not signaled.
 const POLLS_PER_PERIOD: u32 = 8;
 
@@ -32,8 +34,13 @@ pub(super) struct GracefulShutdown {
 }
 
 impl GracefulShutdown {
-    pub(super) fn start(endpoint: &Endpoint) -> Self {
-        let poll_interval = drain_grace_period(endpoint) / POLLS_PER_PERIOD;
+    /// Starts the timer. A connection that has not had a response yet always gets the full grace period, because its
+    /// client is about to send a request.
+    pub(super) fn start(endpoint: &Endpoint, has_responded: bool) -> Self {
+        let is_urgent = has_responded && endpoint.is_terminating();
+        let period = if is_urgent { TERMINATING_GRACE_PERIOD } else { drain_grace_period(endpoint) };
+
+        let poll_interval = period / POLLS_PER_PERIOD;
         Self { poll_interval, next_poll: Instant::now() + poll_interval, idle_polls: 0 }
     }
 
@@ -67,7 +74,7 @@ mod tests {
         let endpoint = endpoint("a", "10.0.0.1", 3);
         let in_flight = InFlight::default();
         let start = Instant::now();
-        let mut shutdown = Some(GracefulShutdown::start(&endpoint));
+        let mut shutdown = Some(GracefulShutdown::start(&endpoint, true));
         in_flight.start();
 
         let respond = async {

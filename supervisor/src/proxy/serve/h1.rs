@@ -225,7 +225,7 @@ impl<S: ProxySide> Http1Server<'_, S> {
                     // The next response is the last and carries `Connection: close`.
                     ConnectionEvent::Draining => {
                         call.close_after_response();
-                        self.shutdown = Some(GracefulShutdown::start(side.endpoint()));
+                        self.shutdown = Some(GracefulShutdown::start(side.endpoint(), validator.write_count() > 0));
                     }
                     ConnectionEvent::Shutdown(reason) => break reason,
                     ConnectionEvent::LifetimeExpired => break Reason::MaxLifetime,

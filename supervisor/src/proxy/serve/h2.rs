@@ -170,6 +170,10 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
         while self.flood_signal.get().is_none() {
             while let Poll::Ready(Some(id)) = self.open_streams.poll_next_unpin(cx) {
                 self.on_stream_end(id);
+                if self.side.should_reconnect() {
+                    self.conn.graceful_shutdown();
+                    *filter = WakeFilter::default();
+                }
             }
 
             // Polled before accepting, so that a steady flow of requests cannot postpone the shutdown.

@@ -109,6 +109,11 @@ pub(crate) trait ProxySide {
         false
     }
 
+    /// Returns whether the client should open a new connection, which may lead to a replica that works.
+    fn should_reconnect(&self) -> bool {
+        false
+    }
+
     /// Returns whether requests on this connection may qualify for the direct HTTP/1.1 path.
     fn may_forward_directly(&self) -> bool;
 
@@ -389,7 +394,7 @@ fn is_last_response(side: &impl ProxySide, status: StatusCode, body: &ResponseBo
     let is_error = !status.is_success() && matches!(body, ResponseBody::Forwarded(_));
 
     // When connections are queued for admission, do not hold a reservation while idle.
-    is_error && !meter.is_done() || side.endpoint().is_crowded(side.flow())
+    is_error && !meter.is_done() || side.endpoint().is_crowded(side.flow()) || side.should_reconnect()
 }
 
 #[cfg(test)]

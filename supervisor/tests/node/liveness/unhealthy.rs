@@ -1,12 +1,12 @@
-//! An unhealthy endpoint asks its HTTP clients to reconnect.
+//! An endpoint that is unhealthy, is terminating or has lost its app asks its HTTP clients to reconnect.
 
-use std::io::Write;
+use std::io::{Read, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use nova_testkit::http::h2::{NO_ERROR, request_headers};
-use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, TlsClient, read_request, wait_until};
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, TlsClient, read_request, wait_until};
 use serde_json::json;
 
 /// Starts a node whose app serves all requests, but passes its health check only while the flag is set.
@@ -67,4 +67,65 @@ fn unhealthy_endpoint_sends_goaway_and_finishes_streams() {
         h2.data(1, b"body", true);
         assert_eq!(h2.read_response(1).status(), 200);
     }
+}
+
+fn terminate(node: &Node) {
+    node.edit_endpoint("service-a", json!({"terminating": true}));
+    wait_until("every response is the last", || is_told_to_close(&mut connect(node)));
+}
+
+#[test]
+fn terminating_endpoint_moves_http1_clients() {
+    let (node, _) = start();
+    let mut idle = connect(&node);
+    assert!(!is_told_to_close(&mut idle));
+
+    terminate(&node);
+    assert_eq!(idle.read(&mut [0]).unwrap(), 0);
+    assert_eq!(node.endpoint("service-a").unwrap()["phase"], "SERVING");
+}
+
+#[test]
+fn terminating_endpoint_sends_goaway_and_finishes_streams() {
+    let (node, _) = start();
+    for _connection in ["existing", "new"] {
+        let mut h2 = node.connect_h2(&node.svid("x"), HTTPS_PORT);
+        h2.headers(1, &request_headers("POST", "/v1/orders/1"), false);
+
+        terminate(&node);
+        assert_eq!(h2.read_goaway(), Some(NO_ERROR));
+        h2.data(1, b"body", true);
+        assert_eq!(h2.read_response(1).status(), 200);
+    }
+}
+
+#[test]
+fn terminating_endpoint_keeps_supervisor_connection() {
+    let (node, _) = start();
+    terminate(&node);
+
+    let mut proxy = node.connect_proxy(POD_X);
+    for _ in 0..5 {
+        let request = "GET http://service-a:8443/v1/orders/pooled HTTP/1.1\r\nHost: service-a:8443\r\n\r\n";
+        assert_eq!(proxy.round_trip(request).status, 200);
+    }
+
+    let records = node.expect_records(5, &[("direction", "ingress"), ("path", "/v1/orders/pooled")]);
+    assert!(records.iter().all(|record| record["src"].is_string()), "{records:?}");
+    assert!(records.iter().all(|record| record["src"] == records[0]["src"]), "{records:?}");
+}
+
+#[test]
+fn lost_app_moves_client() {
+    let unchecked = json!({"ports": {"https": {"health": {"disabled": true}}}});
+    let node = Node::start_with(NodeOptions::default().edit_endpoint("service-a", unchecked));
+    node.guest(POD_A).block_pids(&[node.pid]);
+
+    let response = connect(&node).round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\n\r\n");
+    assert_eq!((response.status, response.header("connection").as_deref()), (503, Some("close")));
+
+    let mut h2 = node.connect_h2(&node.svid("x"), HTTPS_PORT);
+    h2.headers(1, &request_headers("GET", "/v1/orders/1"), true);
+    assert_eq!(h2.read_goaway(), Some(NO_ERROR));
+    node.expect_records(2, &[("kind", "request"), ("reason", "guest_unreachable")]);
 }

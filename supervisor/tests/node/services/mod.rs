@@ -5,6 +5,7 @@ mod guards;
 mod mixed;
 mod names;
 mod probes;
+mod removed;
 mod settings;
 mod zone;
 
@@ -58,8 +59,13 @@ impl Fixture {
         });
     }
 
+    fn update(&mut self, update: ServiceUpdate) {
+        let search_domains = vec!["node.test".to_owned()];
+        self.send(Op::Services(ServiceUpdate { domain: "k8s.test".into(), search_domains, ..update }));
+    }
+
     fn upsert(&mut self, upsert: Vec<Service>) {
-        self.send(Op::Services(ServiceUpdate { domain: "k8s.test".into(), upsert, ..ServiceUpdate::default() }));
+        self.update(ServiceUpdate { upsert, ..ServiceUpdate::default() });
     }
 
     /// Lists pods with the addresses `NET.N` and the labels `app=pod-N`. Without a `workload`, they are outside nova.
@@ -73,8 +79,7 @@ impl Fixture {
             ..Pod::default()
         });
 
-        let upsert_pods = pods.collect();
-        self.send(Op::Services(ServiceUpdate { domain: "k8s.test".into(), upsert_pods, ..ServiceUpdate::default() }));
+        self.update(ServiceUpdate { upsert_pods: pods.collect(), ..ServiceUpdate::default() });
     }
 
     /// Returns a backend that maps port 80 to the HTTP port. Its pod `pod-N` has the address `NET.N`.

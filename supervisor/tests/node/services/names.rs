@@ -133,3 +133,20 @@ fn external_name_and_search_domain_lead_to_external_host() {
 
     assert_eq!(fixture.get("partner", 8080, "other-site.test:8080", "/"), 400);
 }
+
+#[test]
+fn call_by_address_names_no_service() {
+    let mut fixture = Fixture::start(NodeOptions::default());
+    let _pod = fixture.start_pod("service-a", 82);
+    let address = fixture.node.ip(82);
+    let clients = service("t/db", Some("10.96.0.5"), vec![fixture.backend("service-a", &[82])]);
+    let peers = service("t/db-headless", None, vec![fixture.backend("service-a", &[82])]);
+    fixture.upsert(vec![clients, peers]);
+
+    assert_eq!(fixture.get(&address, HTTPS_PORT, &address, ORDER), 200);
+    let record = fixture.node.expect_record(&[("method", "GET"), ("dest_dialed", &format!("{address}:8443"))]);
+    assert_eq!(record["dest_service"].as_str().unwrap_or_default(), "");
+
+    assert_eq!(fixture.get("pod-82.db-headless", HTTPS_PORT, "db", ORDER), 200);
+    fixture.node.expect_record(&[("method", "GET"), ("dest_service", "t/db-headless:8443")]);
+}

@@ -202,6 +202,31 @@ fn own_service_cannot_exceed_ceiling() {
 }
 
 #[test]
+fn listed_workload_address_cannot_exceed_ceiling() {
+    let mut fixture = Fixture::start(NodeOptions::default().with_host("service-a.t.nova", ""));
+    let target = Upstream::start(&fixture.node.addr(82, HTTPS_PORT), drop);
+    let rule = "{id: a, tenant: t, from: {workload: x}, to: {workload: service-a, port: https}}";
+    publish(&fixture.node, rule, &json!({"ceilings": [{"name": "c", "allow": [], "deny": []}]}));
+
+    let mut backend = fixture.backend("service-a", &[82]);
+    backend.addresses[0].pod = false;
+    fixture.upsert(vec![service("t/db", None, vec![backend])]);
+
+    for host in ["db", "pod-82.db", "service-a.t.nova"] {
+        assert!(fixture.dial(host, HTTPS_PORT).is_none(), "{host}");
+    }
+    fixture.node.expect_record(&[("dest_dialed", "db:8443"), ("reason", "ceiling")]);
+    assert_eq!(target.accepted(), 0);
+
+    let _pod = fixture.start_pod("service-a", 83);
+    fixture.upsert(vec![service("t/db", None, vec![fixture.backend("service-a", &[83])])]);
+    nova_testkit::wait_until("a pod is dialed", || {
+        fixture.dial("db", HTTPS_PORT);
+        fixture.node.audit_records().iter().any(|record| record["dest_addr"] == fixture.node.addr(83, HTTPS_PORT))
+    });
+}
+
+#[test]
 fn audit_mode_reaches_peers_that_have_not_moved() {
     let mut fixture = Fixture::start(NodeOptions::default());
     let _peer = start_echo(&fixture.node.addr(82, 16379));

@@ -66,3 +66,24 @@ fn missing_service_does_not_resolve() {
         }
     }
 }
+
+#[test]
+fn absent_member_does_not_resolve() {
+    let mut fixture = start();
+    for is_last_member in [false, true] {
+        if is_last_member {
+            fixture.upsert(vec![service("t/peers", None, Vec::new())]);
+        }
+
+        for name in ["pod-9.peers", "pod-9.peers.t", "pod-9.peers.t.svc.k8s.test"] {
+            for domain in ["", ".t.svc.k8s.test", ".svc.k8s.test", ".k8s.test", ".node.test"] {
+                let response = ask(&fixture.node, &format!("{name}{domain}"), RecordType::A);
+                assert_eq!(response.metadata.response_code, ResponseCode::NXDomain, "{name}{domain}");
+            }
+        }
+    }
+
+    for name in ["primary.peers.node.test", "pod-9.peers.example.com", "pod-9.secret.u.svc.k8s.test"] {
+        assert_eq!(records(&fixture, name, RecordType::A), [""; 0], "{name}");
+    }
+}

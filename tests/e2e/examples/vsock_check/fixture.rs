@@ -86,6 +86,7 @@ fn spec(name: &str, cid: u32, ip: &str, boot_token: BootToken) -> anyhow::Result
         image_digest: None,
         delivery: None,
         real_addresses: false,
+        is_terminating: false,
         probes: Vec::new(),
     })
 }

@@ -22,6 +22,7 @@ endpoints:
     node: node-1
     isolation: shared
     state: ready
+    terminating: true
     drain_timeout_ms: 5000
     backend: {hybrid: {file: v.sock, half_close: false, vmm_uid: 100, vmm_gid: 100}}
     boot_token: 000102030405060708090a0b0c0d0e0f

@@ -29,6 +29,7 @@ pub fn spec(workload: &str, trust_domain: &str) -> Endpoint {
         image_digest: None,
         delivery: None,
         real_addresses: false,
+        is_terminating: false,
         probes: Vec::new(),
     }
 }

@@ -52,6 +52,7 @@ pub(super) fn endpoint(
         probes: endpoint.probes.iter().map(ToString::to_string).collect(),
         isolation: isolation.to_owned(),
         state: state as i32,
+        terminating: endpoint.is_terminating,
         limits: if limits == Limits::default() { None } else { Some(wire_limits(&limits)) },
         dependencies: endpoint.dependencies.iter().map(dependency).collect(),
         credentials: endpoint.credentials.iter().cloned().collect(),

@@ -502,7 +502,7 @@ async fn start_agent(dir: &Path, config: watch::Receiver<Arc<NodeConfigSpec>>) -
     let options = Options::from_arg_matches(&Options::augment_args(clap::Command::new("run")).get_matches_from(args));
     let context = Context {
         options: options.unwrap(),
-        dns: ClusterDns { servers: Vec::new(), domain: "cluster.local".into() },
+        dns: ClusterDns { servers: Vec::new(), domains: Default::default() },
         // The plugin never calls the API server.
         client: kube::Config::new("http://127.0.0.1:1".parse().unwrap()).try_into().unwrap(),
         config,

@@ -68,7 +68,7 @@ async fn publish_services(context: Context, table: Arc<EndpointTable>) -> Infall
         }
 
         if let Some(changes) = join.take_changes() {
-            table.update_services(&context.dns.domain, changes);
+            table.update_services(&context.dns.domains, changes);
             context.health.set("services", None);
         }
     }

@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn generates_valid_config() {
-        let dns = ClusterDns { servers: vec![[10, 96, 0, 10].into()], domain: "cluster.local".to_owned() };
+        let dns = ClusterDns { servers: vec![[10, 96, 0, 10].into()], domains: Default::default() };
         for flag in ["--spire-socket=/run/spire.sock", "--host-service=dns=169.254.20.10:53"] {
             let config = shared(&options(flag), &dns, 1, "b").unwrap();
             Config::parse(&config.to_string(), &path(Some("b"))).unwrap();
@@ -134,7 +134,7 @@ mod tests {
     #[test]
     fn extra_config_sets_audit_budget() {
         let options = options("--extra-config=audit.bytes_per_hour = 20_000_000_000");
-        let dns = ClusterDns { servers: Vec::new(), domain: "cluster.local".to_owned() };
+        let dns = ClusterDns { servers: Vec::new(), domains: Default::default() };
 
         for config in [shared(&options, &dns, 1, "b"), dedicated(&options, &dns)] {
             let table: Table = config.unwrap().to_string().parse().unwrap();
@@ -147,7 +147,7 @@ mod tests {
     fn extra_config_reaches_dedicated_supervisors_without_keys() {
         let options = options("--extra-config=[node]\nworkers = 3\n[interception]\nkey = '/etc/ca.key'");
 
-        let dns = ClusterDns { servers: Vec::new(), domain: "cluster.local".to_owned() };
+        let dns = ClusterDns { servers: Vec::new(), domains: Default::default() };
         let shared: Table = shared(&options, &dns, 1, "b").unwrap().to_string().parse().unwrap();
         let dedicated: Table = dedicated(&options, &dns).unwrap().to_string().parse().unwrap();
         for table in [&shared, &dedicated] {

@@ -27,6 +27,8 @@ pub(crate) struct PodInfo {
     /// Init containers, then regular and ephemeral ones.
     pub(crate) containers: Vec<ContainerInfo>,
     pub(crate) volumes: Vec<uds::Volume>,
+    /// Whether the pod has been deleted, and is in its grace period.
+    pub(crate) is_terminating: bool,
 }
 
 #[derive(Debug, Default, PartialEq)]
@@ -69,6 +71,7 @@ impl PodInfo {
             annotations,
             containers: containers.map(ContainerInfo::new).collect(),
             volumes: spec.volumes.into_iter().flatten().map(trim_volume).collect(),
+            is_terminating: metadata.deletion_timestamp.is_some(),
         };
 
         Some(if pod.is_nova() { pod } else { pod.into_ordinary() })

@@ -132,6 +132,7 @@ impl Member {
             ports: ports.iter().map(PodPort::spec).collect(),
             probes: pod.containers.iter().flat_map(|container| container.probes.clone()).collect(),
             isolation,
+            terminating: pod.is_terminating,
             ..PodSpec::default()
         };
         sockets.apply(pod, &mut spec).map_err(|error| error.message)?;

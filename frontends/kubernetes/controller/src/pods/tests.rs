@@ -116,6 +116,6 @@ fn ignores_mirror_pods() {
 
 #[test]
 fn status_updates_change_nothing() {
-    let metadata = json!({"resourceVersion": "2", "deletionTimestamp": "2026-01-01T00:00:00Z"});
+    let metadata = json!({"resourceVersion": "2"});
     assert_eq!(pod("web", &json!({})), pod("web", &json!({"metadata": metadata, "status": {"podIP": "10.0.0.1"}})));
 }

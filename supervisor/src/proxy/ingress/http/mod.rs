@@ -59,6 +59,10 @@ struct Connection<'a> {
     limits: HttpLimits,
     /// Whether any request has been allowed.
     served: Cell<bool>,
+    /// Whether the client stays with this replica for as long as its connection is open.
+    is_client_pinned: bool,
+    /// Whether a connection to the app has failed.
+    has_lost_app: Cell<bool>,
     authority_cache: AuthorityCache,
 }
 
@@ -71,9 +75,13 @@ pub(super) async fn serve(
     client: PendingClient,
     protocol: UpstreamProtocol,
 ) {
+    // A supervisor that forwards requests chooses a replica for each, and reconnecting would cost it a handshake.
+    let is_client_pinned = client.hello.as_ref().is_none_or(|hello| !hello.forwards_requests);
     let eviction = conn.endpoint.register_evictable(conn.caller.addr.map(|addr| addr.ip()));
-    let mut close_watcher =
-        ingress.close_watcher(conn, port, connect_permit).with_health(&conn.endpoint).with_eviction(eviction);
+    let mut close_watcher = ingress
+        .close_watcher(conn, port, connect_permit)
+        .with_app(&conn.endpoint, is_client_pinned)
+        .with_eviction(eviction);
 
     let limits = HttpLimits::new(&conn.endpoint, &conn.spec.limits, Flow::ToGuest);
     let connection = Connection {
@@ -94,6 +102,8 @@ pub(super) async fn serve(
         port: &port.spec,
         connect_permit,
         served: Cell::new(false),
+        is_client_pinned,
+        has_lost_app: Cell::new(false),
         authority_cache: AuthorityCache::default(),
     };
 
@@ -156,6 +166,10 @@ impl ProxySide for Connection<'_> {
         self.ingress.decider.still_allows(self.connect_permit, self.endpoint())
     }
 
+    fn should_reconnect(&self) -> bool {
+        self.is_client_pinned && self.has_lost_app.get()
+    }
+
     fn may_forward_directly(&self) -> bool {
         self.protocol == UpstreamProtocol::Http1
     }
@@ -197,6 +211,10 @@ impl ProxySide for Connection<'_> {
         match dial.await {
             Ok((guest, link)) => Ok(Stream::Guest(Box::new(guest), link)),
             Err(error) => {
+                if matches!(error.reason, Reason::GuestRefused | Reason::GuestUnreachable) {
+                    self.has_lost_app.set(true);
+                }
+
                 record.set_detail(error.detail);
                 Err(error.reason)
             }

@@ -20,8 +20,8 @@ use nova_proto::ids::WorkloadKey;
 use tokio::sync::{mpsc, watch};
 
 pub use self::reload::BundleRejected;
-pub use self::services::ServiceChanges;
 use self::services::Services;
+pub use self::services::{ClusterDomains, ServiceChanges};
 use crate::lock;
 
 /// Number of updates queued for a slow supervisor before its session is closed.

@@ -12,9 +12,18 @@ use crate::lock;
 /// The published Services.
 #[derive(Debug, Default)]
 pub(super) struct Services {
-    domain: String,
+    domains: ClusterDomains,
     by_name: BTreeMap<String, Service>,
     pods: BTreeMap<String, Pod>,
+}
+
+/// The domains in the search list of a pod.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ClusterDomains {
+    /// The cluster domain, such as `cluster.local`.
+    pub cluster: String,
+    /// The node's own search domains.
+    pub node: Vec<String>,
 }
 
 /// Changed Services by name, and changed pods by UID. `None` removes one.
@@ -30,12 +39,11 @@ impl EndpointTable {
     /// Applies `changes`, and publishes the difference.
     ///
     /// The first call must list all Services, because it replaces those that supervisors have from a previous agent.
-    pub fn update_services(&self, domain: &str, changes: ServiceChanges) {
+    pub fn update_services(&self, domains: &ClusterDomains, changes: ServiceChanges) {
         let mut inner = lock(&self.inner);
         let complete = inner.services.is_none();
-        let unchanged = ServiceUpdate { domain: domain.to_owned(), ..ServiceUpdate::default() };
-        let current =
-            inner.services.get_or_insert_with(|| Services { domain: domain.to_owned(), ..Default::default() });
+        let unchanged = domains.to_update();
+        let current = inner.services.get_or_insert_with(|| Services { domains: domains.clone(), ..Default::default() });
 
         let mut update = ServiceUpdate { complete, ..unchanged.clone() };
         apply(&mut current.by_name, changes.services, &mut update.upsert, &mut update.remove);
@@ -75,7 +83,14 @@ impl Services {
     pub(super) fn to_update(&self) -> ServiceUpdate {
         let upsert = self.by_name.values().cloned().collect();
         let upsert_pods = self.pods.values().cloned().collect();
-        ServiceUpdate { domain: self.domain.clone(), complete: true, upsert, upsert_pods, ..ServiceUpdate::default() }
+        ServiceUpdate { complete: true, upsert, upsert_pods, ..self.domains.to_update() }
+    }
+}
+
+impl ClusterDomains {
+    /// Returns an update that changes no Service.
+    fn to_update(&self) -> ServiceUpdate {
+        ServiceUpdate { domain: self.cluster.clone(), search_domains: self.node.clone(), ..ServiceUpdate::default() }
     }
 }
 
