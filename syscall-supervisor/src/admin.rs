@@ -95,10 +95,12 @@ impl AdminState {
         }
     }
 
-    /// Returns one row for the guest or, for a pod, one for each profile that its containers can have.
+    /// Returns one row for the guest or, for a pod, one for each image that has a profile or is recorded.
     fn endpoint_profiles(&self, guest: &GuestHandler) -> Vec<EndpointProfile> {
-        let images = self.decider.profiles.images(&guest.endpoint.app).into_iter();
-        let mut apps: Vec<_> = images.filter_map(|image| guest.endpoint.app_for(Some(image))).collect();
+        let mut images = guest.endpoint.recorded_images.clone();
+        images.extend(self.decider.profiles.images(&guest.endpoint.app));
+
+        let mut apps: Vec<_> = images.into_iter().filter_map(|image| guest.endpoint.app_for(Some(image))).collect();
         if apps.is_empty() {
             apps.push(guest.endpoint.app.clone());
         }

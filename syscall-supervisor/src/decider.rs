@@ -48,6 +48,12 @@ impl SyscallDecider {
         self.record_mode
     }
 
+    /// Returns whether the syscalls of `app` go into the recording of `endpoint`.
+    pub(crate) fn is_recorded(&self, endpoint: &Endpoint, app: &AppIdentity) -> bool {
+        let is_listed = app.image.as_ref().is_some_and(|image| endpoint.recorded_images.contains(image));
+        endpoint.is_recorded || (is_listed && !self.profiles.has_profile(app))
+    }
+
     /// Returns the launch plan, including the seccomp filter, for a program of `app` in `endpoint`.
     pub(crate) fn launch_plan(
         &self,
@@ -65,7 +71,7 @@ impl SyscallDecider {
             return Err(LaunchError { reason: SyscallReason::ForeignArch, message });
         };
 
-        if self.record_mode || endpoint.is_recorded {
+        if self.record_mode || self.is_recorded(endpoint, app) {
             return Ok(nova_profile::plan_for_recording(arch));
         }
 
@@ -80,7 +86,7 @@ impl SyscallDecider {
         if self.is_log_unwritable() {
             return denial(SyscallReason::LogUnwritable);
         }
-        if endpoint.is_recorded { recorded(call) } else { self.evaluate(app, call) }
+        if self.is_recorded(endpoint, app) { recorded(call) } else { self.evaluate(app, call) }
     }
 
     /// Evaluates a syscall regardless of the audit log's state.

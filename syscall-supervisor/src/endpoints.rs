@@ -1,6 +1,6 @@
 //! Reads this node's endpoints from the file written by the node agent.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::net::IpAddr;
 use std::path::Path;
 
@@ -36,9 +36,16 @@ pub(crate) struct Endpoint {
     pub(crate) is_recorded: bool,
     /// Whether the guest is a pod whose requests name the image of their container.
     pub(crate) has_containers: bool,
+    /// The images whose containers are recorded while they have no profile.
+    pub(crate) recorded_images: BTreeSet<ImageDigest>,
 }
 
 impl Endpoint {
+    /// Returns whether the pod, or any of its containers, asks to be recorded.
+    pub(crate) fn has_recording(&self) -> bool {
+        self.is_recorded || !self.recorded_images.is_empty()
+    }
+
     /// Returns the app that makes a request for `image`, or `None` if this guest may not name one. The tenant and the
     /// workload never come from the guest.
     pub(crate) fn app_for(&self, image: Option<ImageDigest>) -> Option<AppIdentity> {
@@ -98,5 +105,6 @@ fn to_endpoint(file: &str, placement: Placement) -> Result<Endpoint, EndpointsEr
         guest,
         is_recorded,
         has_containers: spec.container_profiles,
+        recorded_images: spec.recorded_images,
     })
 }

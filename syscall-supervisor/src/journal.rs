@@ -315,6 +315,7 @@ pub(crate) mod tests {
             generation: 1,
             guest,
             is_recorded: false,
+            recorded_images: Default::default(),
             has_containers: false,
         }
     }

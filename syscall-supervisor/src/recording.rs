@@ -9,6 +9,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::SystemTime;
 
 use nova_audit::{SyscallEvent, SyscallKind, SyscallReason};
 use nova_profile::store::AppIdentity;
@@ -38,6 +39,8 @@ struct State {
 
 #[derive(Serialize)]
 struct Line<'a> {
+    /// Tells a tenant's recordings from those of an earlier tenant with the same name.
+    time: String,
     #[serde(flatten)]
     app: &'a AppIdentity,
     #[serde(flatten)]
@@ -58,10 +61,10 @@ impl Recording {
     ///
     /// # Errors
     /// Fails if the file cannot be written. The syscall must then be denied, or its absence would go unnoticed.
-    pub(crate) fn add(&self, call: &PendingCall, outcome: &SyscallOutcome) -> io::Result<()> {
+    pub(crate) fn add(&self, app: &AppIdentity, call: &PendingCall, outcome: &SyscallOutcome) -> io::Result<()> {
         let without_arguments = |exec: &ExecTarget| ExecTarget { arguments: Vec::new(), ..exec.clone() };
         let call = PendingCall { exec: call.exec.as_ref().map(without_arguments), ..*call };
-        let key = EventKey::for_call(&call, outcome.clone());
+        let key = EventKey { image: app.image.clone(), ..EventKey::for_call(&call, outcome.clone()) };
         let mut state = self.lock();
 
         if state.written.contains(&key) {
@@ -73,7 +76,7 @@ impl Recording {
             return self.mark_incomplete(SyscallReason::LogBudget);
         }
 
-        state.append(&self.app, &event::with_call(outcome.to_event(SyscallKind::Syscall), &call))?;
+        state.append(app, &event::with_call(outcome.to_event(SyscallKind::Syscall), &call))?;
         state.written.insert(key);
         Ok(())
     }
@@ -96,8 +99,10 @@ impl Recording {
 
 impl State {
     fn append(&mut self, app: &AppIdentity, event: &SyscallEvent) -> io::Result<()> {
-        let mut line = serde_json::to_vec(&Line { app, event, count: 1 })?;
+        let time = humantime::format_rfc3339_micros(SystemTime::now()).to_string();
+        let mut line = serde_json::to_vec(&Line { time, app, event, count: 1 })?;
         line.push(b'\n');
+
         // A partial line would corrupt the next one.
         self.file.write_all(&line).inspect_err(|_| drop(self.file.set_len(self.len)))?;
         self.len += line.len() as u64;
@@ -118,7 +123,7 @@ mod tests {
 
         for number in [1, 2, 3] {
             let call = PendingCall { id: 1, thread: 1, arch: 1, number, registers: [0; 6], exec: None };
-            recording.add(&call, &denial(SyscallReason::NoProfile)).unwrap();
+            recording.add(&recording.app, &call, &denial(SyscallReason::NoProfile)).unwrap();
         }
 
         let text = std::fs::read_to_string(dir.path().join("pod.jsonl")).unwrap();

@@ -3,6 +3,7 @@
 //! It is the subset of `endpoints.yaml` that identifies a guest and selects its profile. The daemon reads it with
 //! [`nova_model::parse`].
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use nova_model::{Backend, Endpoint, Guest};
@@ -38,6 +39,9 @@ pub struct EndpointEntry {
     image_digest: Option<ImageDigest>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     container_profiles: bool,
+    /// The images whose containers the daemon records while they have no profile.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub recorded_images: BTreeSet<ImageDigest>,
     #[serde(skip_serializing_if = "Option::is_none")]
     guest: Option<GuestEntry>,
 }
@@ -55,6 +59,7 @@ impl EndpointEntry {
             backend: guest.backend.into(),
             image_digest: endpoint.image_digest.clone(),
             container_profiles: endpoint.image_digest.is_none(),
+            recorded_images: BTreeSet::new(),
             guest: None,
         }
     }

@@ -212,10 +212,12 @@ impl GuestHandler {
     /// Decides a syscall, and adds it to the pod's recording if there is one.
     fn decide(&self, app: &AppIdentity, call: &PendingCall) -> SyscallOutcome {
         let outcome = self.decider.decide(&self.endpoint, app, call);
-        let Some(recording) = &self.recording else { return outcome };
+        let recording = self.recording.as_ref().filter(|_| self.decider.is_recorded(&self.endpoint, app));
+        let Some(recording) = recording else { return outcome };
+
         let written = match outcome.reason {
             SyscallReason::LogUnwritable => recording.mark_incomplete(outcome.reason),
-            _ => recording.add(call, &outcome),
+            _ => recording.add(app, call, &outcome),
         };
 
         let written = written.inspect_err(|error| tracing::debug!(%error, "failed to write the recording"));

@@ -49,7 +49,7 @@ enum ListenError {
     Bind { workload: WorkloadId, error: io::Error },
     #[error("endpoint {0}: has no guest")]
     NoGuest(WorkloadId),
-    #[error("endpoint {0}: asks for record_syscalls; remove it, or allow it by setting [recording] dir")]
+    #[error("endpoint {0}: asks to be recorded; remove that setting, or allow it by setting [recording] dir")]
     RecordingDisabled(WorkloadId),
     #[error("endpoint {0}: failed to open its recording: {1}; make [recording] dir writable by the daemon's user")]
     Recording(WorkloadId, io::Error),
@@ -205,7 +205,7 @@ impl GuestRegistry {
     }
 
     fn open(&self, endpoint: Endpoint) -> Result<GuestListener, ListenError> {
-        let recording = endpoint.is_recorded.then(|| self.open_recording(&endpoint)).transpose()?;
+        let recording = endpoint.has_recording().then(|| self.open_recording(&endpoint)).transpose()?;
         let listener = self.bind_listener(&endpoint)?;
         let journal = Journal::new(&self.log, &self.config.node, &endpoint, self.config.audit.bytes_per_hour);
         let guest =
@@ -305,7 +305,7 @@ impl Component for GuestRegistry {
         let mut missing = BTreeSet::new();
         for guest in self.list() {
             let app = &guest.endpoint.app;
-            if guest.endpoint.is_recorded {
+            if guest.endpoint.has_recording() {
                 let warning =
                     format!("workload {} is being recorded, so it may make unapproved syscalls", app.workload);
                 recorded.insert(warning);

@@ -37,3 +37,25 @@ fn guest_with_one_app_cannot_name_an_image() {
     assert!(guest.try_syscall(SYSLOG, None).is_err());
     assert_eq!(node.wait_for_record(&["bad_message"])["pod_uid"], POD_B);
 }
+
+#[test]
+fn records_listed_images_without_profile() {
+    let node = TestNode::new(NodeOptions { recording: "dir = \"recordings\"", ..NodeOptions::default() });
+    node.record_containers_of_pod_b(&["1", "2", "3"]);
+    node.publish("1.json", &node.signed_profile_for_image("b", "1", &["getpid"]));
+
+    wait_until("pod-b has the profile and the recorded images", || {
+        let rows = node.admin_json("profiles", &[]);
+        rows.as_array().unwrap().len() == 4 && rows[1]["profile"].is_object()
+    });
+
+    let mut guest = node.connect_guest(POD_B);
+    for (digit, expected) in [("1", (true, EPERM)), ("2", (true, 0)), ("3", (true, 0)), ("4", (false, EPERM))] {
+        guest.image = ImageDigest::new(image(digit)).ok();
+        assert_eq!((guest.plan().is_ok(), guest.syscall(SYSLOG)), expected, "image {digit}");
+    }
+
+    let recording = std::fs::read_to_string(node.path("recordings/pod-b.jsonl")).unwrap();
+    let images = recording.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap()["image"].take());
+    assert_eq!(Vec::from_iter(images), [image("2"), image("3")]);
+}

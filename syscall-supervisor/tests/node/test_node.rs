@@ -146,6 +146,14 @@ impl TestNode {
         write_atomic(&self.path("endpoints.yaml"), text.as_bytes());
     }
 
+    /// Like [`Self::give_pod_b_containers`], and asks to record the images that [`image`] returns for `digits`.
+    pub(crate) fn record_containers_of_pod_b(&self, digits: &[&str]) {
+        let images: Vec<_> = digits.iter().map(|digit| image(digit)).collect();
+        let keys = format!("container_profiles: true\n    recorded_images: {images:?}");
+        let text = endpoints_yaml("").replace(&format!("image_digest: \"{}\"", image("b")), &keys);
+        write_atomic(&self.path("endpoints.yaml"), text.as_bytes());
+    }
+
     /// Like [`Self::signed_profile`], for the image that [`image`] returns for `digit`.
     pub(crate) fn signed_profile_for_image(&self, workload: &str, digit: &str, calls: &[&str]) -> String {
         let signed = self.signed_profile(workload, 1, calls);

@@ -58,6 +58,10 @@ pub(super) fn placement(c: &mut Checker, spec: PodSpec, trust_domain: &str, posi
         );
     }
 
+    if !spec.container_profiles && !spec.recorded_images.is_empty() {
+        c.fail("recorded_images", "recorded_images has no effect without container_profiles", "set both, or neither");
+    }
+
     let dedicated = spec.isolation.as_ref().and_then(|text| c.choice("isolation", text, &ISOLATIONS)).unwrap_or(false);
     let node = spec.node.as_ref().and_then(|text| c.parse("node", text, "use a name like node-1", parse_node_name));
     let boot_token = spec.boot_token.as_ref();

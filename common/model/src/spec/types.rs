@@ -2,9 +2,10 @@
 
 #![allow(missing_docs, reason = "the fields are the documented keys of an endpoints file")]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use nova_proto::ids::ImageDigest;
 pub use nova_proto::spec::{GuestSpec, HealthcheckSpec, MountSpec};
 use serde::{Deserialize, Serialize};
 
@@ -39,6 +40,9 @@ pub struct PodSpec {
     /// Whether the pod's containers select their syscall profiles by their own images.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub container_profiles: bool,
+    /// The images whose containers are recorded while they have no profile.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub recorded_images: BTreeSet<ImageDigest>,
     pub uds_socket: Option<String>,
     pub volumes: Vec<VolumeSpec>,
 }

@@ -51,6 +51,7 @@ endpoints:
     workload_ip: 10.64.3.21
     backend: {vsock_cid: 42}
     container_profiles: true
+    recorded_images: ["sha256:aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa"]
     limits:
       max_connections: 100
       max_relay_connections: 1000
