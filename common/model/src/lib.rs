@@ -28,6 +28,7 @@ pub mod protocol;
 mod proxies;
 mod read;
 mod replicas;
+pub mod service_account;
 mod settings;
 pub mod spec;
 pub mod ssrf_guard;

@@ -46,6 +46,8 @@ vault:
 
 # Public keys that can approve held changes, as KEY_ID: [ALGORITHM, PEM]. See docs/kubernetes/approvals.md.
 approvers: {}
+# The keys that approve the risks of SyscallProfiles, in the same form. If only `approvers` is set, risks stay held.
+securityApprovers: {}
 
 # Certificate authorities that rules can name for external hosts, as {name, pem} or {name, federated}.
 externalCAs: []
@@ -84,6 +86,9 @@ admission:
   allowHostPath: false
   allowHostPID: false
   allowHostIPC: false
+  # The CSI drivers, besides nova's own, whose inline volumes nova pods may use. The pod's author chooses a volume's
+  # attributes, so list no driver that connects to a server named there.
+  inlineCSIDrivers: []
 
 # The DaemonSet with the node agent.
 node:
@@ -159,3 +164,5 @@ test:
 uninstall:
   # How long `helm uninstall` waits for nodes to clean up. Keep it below Helm's --timeout.
   timeoutSeconds: 180
+  # Includes the pod that uninstalls nova in the output of `helm template`. Applying that output uninstalls nova.
+  render: false

@@ -14,6 +14,7 @@ pub mod publish;
 pub mod renewal;
 pub mod review;
 pub mod rules;
+pub mod service;
 pub mod simulate;
 pub mod site;
 pub mod spec;

@@ -364,6 +364,15 @@ spec:
                 default: {}
                 description: The same for each dedicated bundle.
                 type: object
+              formerWorkloads:
+                additionalProperties:
+                  format: uint64
+                  minimum: 0.0
+                  type: integer
+                description: |-
+                  The time at which each workload that has left the node did so, by `TENANT/NAME`, in Unix seconds. The node's
+                  audit records about it can still be trusted.
+                type: object
               pods:
                 additionalProperties:
                   description: A pod that is scheduled to the node and has not finished.
@@ -382,6 +391,9 @@ spec:
                             default: ""
                             description: The container's image as the controller saw it.
                             type: string
+                          recorded:
+                            description: Whether its syscalls are recorded, because it has no profile.
+                            type: boolean
                           refusal:
                             description: The reason why it must not start, with a remedy.
                             nullable: true
@@ -952,7 +964,7 @@ spec:
                 type: integer
               rulesInForce:
                 default: 0
-                description: The number of rules in force.
+                description: The number of rules in force, without those that a ceiling forbids entirely.
                 format: int64
                 type: integer
               state:
@@ -1460,7 +1472,20 @@ spec:
     singular: policyceiling
   scope: Cluster
   versions:
-  - name: v1alpha1
+  - additionalPrinterColumns:
+    - jsonPath: .spec.namespaceSelector
+      name: Namespaces
+      type: string
+    - jsonPath: .spec.allow
+      name: Allow
+      type: string
+    - jsonPath: .spec.deny
+      name: Deny
+      type: string
+    - jsonPath: .metadata.creationTimestamp
+      name: Age
+      type: date
+    name: v1alpha1
     schema:
       openAPIV3Schema:
         description: Limits the destinations that the nova pods of some namespaces can be granted.

@@ -3,6 +3,21 @@
 {{ list (ternary "nova" "" .Values.kata.enabled) (ternary "nova-runc" "" .Values.runc.enabled) | compact | join " " }}
 {{- end }}
 
+{{/*
+Non-empty if Helm itself manages the release, and so runs hooks at their time. `helm template` has no cluster to look at.
+Its output goes to tools that would start the pods of the hooks at once.
+*/}}
+{{- define "nova.runsHooks" -}}
+{{ if lookup "v1" "Namespace" "" "kube-system" }}true{{ end }}
+{{- end }}
+
+{{/* Public keys as JSON, without those that are set to null. Helm keeps such a key unless the chart has a default. */}}
+{{- define "nova.keys" -}}
+{{- $keys := dict }}
+{{- range $id, $key := . }}{{ if $key }}{{ $_ := set $keys $id $key }}{{ end }}{{ end }}
+{{- toJson $keys }}
+{{- end }}
+
 {{/* A container's image. Takes the root context and the image name. */}}
 {{- define "nova.image" -}}
 {{- $root := first . -}}
@@ -44,18 +59,24 @@ securityContext:
 
 {{/* A ServiceAccount, bound to the ClusterRole and Role of its name. Takes the root context, name and annotations. */}}
 {{- define "nova.account" -}}
-{{- $namespace := (first .).Release.Namespace }}
 {{- $name := index . 1 -}}
 apiVersion: v1
 kind: ServiceAccount
-metadata: {name: {{ $name }}, namespace: {{ $namespace }}, annotations: {{ toJson (last .) }}}
+metadata: {name: {{ $name }}, namespace: {{ (first .).Release.Namespace }}, annotations: {{ toJson (last .) }}}
+{{- include "nova.bindings" (list (first .) $name $name (last .)) }}
+{{- end }}
+
+{{/* Binds a ClusterRole and a Role. Takes the root context, their name, the ServiceAccount and the annotations. */}}
+{{- define "nova.bindings" -}}
+{{- $namespace := (first .).Release.Namespace }}
+{{- $name := index . 1 }}
 {{- range $kind := list "ClusterRole" "Role" }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: {{ $kind }}Binding
 metadata: {name: {{ $name }}, {{ if eq $kind "Role" }}namespace: {{ $namespace }}, {{ end }}annotations: {{ toJson (last $) }}}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: {{ $kind }}, name: {{ $name }}}
-subjects: [{kind: ServiceAccount, name: {{ $name }}, namespace: {{ $namespace }}}]
+subjects: [{kind: ServiceAccount, name: {{ index $ 2 }}, namespace: {{ $namespace }}}]
 {{- end }}
 {{- end }}
 

@@ -16,6 +16,10 @@ spec:
         .filter(c, has(c.securityContext)).map(c, c.securityContext)
     - {name: annotations, expression: "object.metadata.?annotations.orValue({})"}
     - {name: volumes, expression: "object.spec.?volumes.orValue([])"}
+    - name: unlistedDrivers
+      expression: >-
+        variables.volumes.filter(v, has(v.csi)).map(v, string(v.csi.driver))
+        .filter(driver, !(driver in {{ prepend (.Values.admission.inlineCSIDrivers | default list) "csi.aether.io" | toJson }}))
   validations:
     - expression: request.namespace != '{{ .Release.Namespace }}'
       message: nova pods cannot run in nova's own namespace, which holds its keys; use another namespace
@@ -37,6 +41,10 @@ spec:
         variables.volumes.all(v, has(v.configMap) || has(v.secret) || has(v.projected) || has(v.downwardAPI) ||
         has(v.emptyDir) || has(v.persistentVolumeClaim) || has(v.ephemeral) || has(v.csi) || has(v.image) || has(v.hostPath))
       message: an inline network volume, such as nfs, would bypass the supervisor; use a PersistentVolumeClaim
+    - expression: size(variables.unlistedDrivers) == 0
+      messageExpression: >-
+        'an inline volume of the CSI driver ' + variables.unlistedDrivers[0] + ' could bypass the supervisor; use a ' +
+        'PersistentVolumeClaim, or add the driver to the chart value admission.inlineCSIDrivers'
     # The capabilities of the "baseline" Pod Security Standard. In a VM, others affect only the pod's own kernel.
     - expression: >-
         object.spec.runtimeClassName == 'nova' || variables.contexts.all(c, c.?procMount.orValue('') != 'Unmasked' &&
@@ -215,6 +223,11 @@ spec:
       reason: Forbidden
     - expression: "!('nova.io/mode' in variables.written) || variables.new['nova.io/mode'] == 'audit'"
       message: the only value of the label nova.io/mode is audit; to enforce the namespace's policy, remove the label
+    - expression: "!('nova.io/record-syscalls' in variables.written) || variables.isAdmin"
+      message: the label nova.io/record-syscalls requires permission to update the RuntimeClass nova
+      reason: Forbidden
+    - expression: "!('nova.io/record-syscalls' in variables.written) || variables.new['nova.io/record-syscalls'] == 'true'"
+      message: the only value of the label nova.io/record-syscalls is true; to stop recording, remove the label
     - expression: "!('nova.io/strict' in variables.written) || variables.new['nova.io/strict'] in ['true', 'false']"
       message: this value would enforce nothing; set the label nova.io/strict to true or false
     - expression: >-

@@ -1,10 +1,23 @@
-{{- /* Helm keeps a key that is set to null, unless the chart has a default for it. */}}
-{{- $approvers := dict }}
-{{- range $id, $key := .Values.approvers }}{{ if $key }}{{ $_ := set $approvers $id $key }}{{ end }}{{ end }}
-{{- $files := dict "approvers.json" (toJson $approvers) "external-cas.json" (toJson .Values.externalCAs) "vault-ca.pem" .Values.vault.ca }}
+{{- $approvers := include "nova.keys" .Values.approvers | fromJson }}
+{{- $security := include "nova.keys" .Values.securityApprovers | fromJson }}
+{{- if and $security (not $approvers) }}
+{{- fail "securityApprovers has no effect without approvers; add those too" }}
+{{- end }}
+{{- range $id, $key := $security }}
+{{- if or (hasKey $approvers $id) (has $key (values $approvers)) }}
+{{- fail (printf "the key %s is in both approvers and securityApprovers; give each role its own keys and IDs" $id) }}
+{{- end }}
+{{- end }}
+{{- $files := dict "approvers.json" (toJson $approvers) "security-approvers.json" (toJson $security) "external-cas.json" (toJson .Values.externalCAs) "vault-ca.pem" .Values.vault.ca }}
 {{- $vault := and (include "nova.classes" .) .Values.vault.address }}
 {{- if and $vault (eq (empty .Values.vault.role) (empty .Values.vault.tokenSecret)) }}
 {{- fail "vault.address needs exactly one of vault.role and vault.tokenSecret" }}
+{{- end }}
+{{- if not (include "nova.classes" .) }}
+apiVersion: v1
+kind: ServiceAccount
+metadata: {name: nova-controller, namespace: {{ .Release.Namespace }}}
+---
 {{- end }}
 apiVersion: v1
 kind: ConfigMap
@@ -32,11 +45,7 @@ spec:
         {{- end }}
     spec:
       {{- include "nova.pod" (list . .Values.controller) | nindent 6 }}
-      {{- if include "nova.classes" . }}
       serviceAccountName: nova-controller
-      {{- else }}
-      automountServiceAccountToken: false
-      {{- end }}
       priorityClassName: system-cluster-critical
       securityContext: {fsGroup: 65532}
       topologySpreadConstraints:
@@ -52,8 +61,6 @@ spec:
           command: [nova-controller, {{ if include "nova.classes" . }}run{{ else }}webhook{{ end }}]
           args:
             - --webhook-listen=[::]:8443
-            - --webhook-certificate=/certificate/tls.crt
-            - --webhook-key=/certificate/tls.key
             {{- if .Values.controller.allowNoLandlock }}
             - --allow-no-landlock
             {{- end }}
@@ -82,6 +89,7 @@ spec:
             {{- end }}
             {{- if $approvers }}
             - --approvers=/config/approvers.json
+            - --security-approvers=/config/security-approvers.json
             {{- end }}
             {{- if .Values.metrics.enabled }}
             - --metrics=0.0.0.0:9464
@@ -103,7 +111,6 @@ spec:
           lifecycle: {preStop: {sleep: {seconds: 5}}}
           resources: {{ toJson .Values.controller.resources }}
           volumeMounts:
-            - {name: certificate, mountPath: /certificate, readOnly: true}
             - {name: config, mountPath: /config, readOnly: true}
             {{- if $vault }}
             - {name: vault, mountPath: /vault, readOnly: true}
@@ -114,11 +121,10 @@ spec:
           projected:
             sources: [{serviceAccountToken: {path: token, audience: {{ quote .Values.vault.audience }}, expirationSeconds: 3600}}]
         {{- else if $vault }}
+        # Mode 0440, in decimal because YAML parsers disagree on octal.
         - {name: vault, secret: {secretName: {{ quote .Values.vault.tokenSecret }}, defaultMode: 288}}
         {{- end }}
         - {name: config, configMap: {name: nova-controller}}
-        # Mode 0440, in decimal because YAML parsers disagree on octal.
-        - {name: certificate, secret: {secretName: nova-webhook, defaultMode: 288}}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget

@@ -48,6 +48,7 @@ spec:
     - expression: "!('kubernetes.io/config.mirror' in object.metadata.?annotations.orValue({}))"
       message: a static pod would receive the requests for nova's webhook; change its label app.kubernetes.io/name
       reason: Forbidden
+{{- if include "nova.runsHooks" . }}
 ---
 apiVersion: v1
 kind: Pod
@@ -83,4 +84,5 @@ spec:
         {{- if .Values.controller.allowNoLandlock }}
         - --allow-no-landlock
         {{- end }}
+{{- end }}
 {{- end }}

@@ -1,5 +1,5 @@
 {{- /* `helm test`. It has a namespace of its own, because nova pods cannot run in the release's. */}}
-{{- with $classes := include "nova.classes" . }}
+{{- with $classes := and (include "nova.runsHooks" .) (include "nova.classes" .) }}
 {{- $hook := dict "helm.sh/hook" "test" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
 {{- /* The logs of a pod that has passed hold its warnings. */}}
 {{- $podHook := merge (dict "helm.sh/hook-weight" "1" "helm.sh/hook-output-log-policy" "hook-succeeded,hook-failed") $hook }}

@@ -1,4 +1,4 @@
-{{- if include "nova.classes" . }}
+{{- if and (include "nova.classes" .) (or (include "nova.runsHooks" .) .Values.uninstall.render) }}
 {{- /* Hooks, so that these permissions exist only during `helm uninstall`. */}}
 {{- $hook := dict "helm.sh/hook" "pre-delete" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
 {{ include "nova.account" (list . "nova-uninstall" $hook) }}

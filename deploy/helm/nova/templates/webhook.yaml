@@ -1,17 +1,4 @@
-{{- /* Upgrades keep the certificate, so that old and new replicas are both trusted. */}}
-{{- $tls := (lookup "v1" "Secret" .Release.Namespace "nova-webhook").data }}
-{{- if not $tls }}
-{{- $host := printf "nova-webhook.%s.svc" .Release.Namespace }}
-{{- $ca := genCA "nova-webhook-ca" 3650 }}
-{{- $leaf := genSignedCert $host nil (list $host) 3650 $ca }}
-{{- $tls = dict "ca.crt" (b64enc $ca.Cert) "tls.crt" (b64enc $leaf.Cert) "tls.key" (b64enc $leaf.Key) }}
-{{- end }}
-apiVersion: v1
-kind: Secret
-metadata: {name: nova-webhook, namespace: {{ .Release.Namespace }}}
-type: kubernetes.io/tls
-data: {{ toJson $tls }}
----
+{{- /* The controller issues the certificate, stores it in the Secret nova-webhook, and sets each caBundle. */}}
 apiVersion: v1
 kind: Service
 metadata: {name: nova-webhook, namespace: {{ .Release.Namespace }}}
@@ -19,6 +6,53 @@ spec:
   selector: {app.kubernetes.io/name: nova-controller}
   ports:
     - {name: https, port: 443, targetPort: https}
+{{- include "nova.bindings" (list . "nova-webhook" "nova-controller" dict) }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {name: nova-webhook, namespace: {{ .Release.Namespace }}}
+rules:
+  - {apiGroups: [""], resources: [secrets], verbs: [create]}
+  - {apiGroups: [""], resources: [secrets], resourceNames: [nova-webhook], verbs: [list, watch]}
+  - {apiGroups: [""], resources: [services], resourceNames: [nova-webhook], verbs: [get]}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata: {name: nova-webhook}
+rules:
+  # The admission policy nova-webhooks restricts the patches to caBundle.
+  - apiGroups: [admissionregistration.k8s.io]
+    resources: [mutatingwebhookconfigurations, validatingwebhookconfigurations]
+    resourceNames: [nova, nova-resources]
+    verbs: [list, watch, patch]
+{{ include "nova.admissionPolicy" "nova-webhooks" }}
+spec:
+  matchConstraints:
+    resourceRules:
+      - apiGroups: [admissionregistration.k8s.io]
+        apiVersions: ["*"]
+        resources: [mutatingwebhookconfigurations, validatingwebhookconfigurations]
+        operations: [UPDATE]
+  matchConditions:
+    - {name: controller, expression: "request.userInfo.username == 'system:serviceaccount:{{ .Release.Namespace }}:nova-controller'"}
+  {{- $fields := list "name" "rules" "namespaceSelector" "objectSelector" "matchConditions" "matchPolicy" "failurePolicy" "reinvocationPolicy" "sideEffects" "timeoutSeconds" "admissionReviewVersions" }}
+  # Everything but caBundle.
+  variables:
+    {{- range $name, $object := dict "new" "object" "old" "oldObject" }}
+    - name: {{ $name }}
+      expression: >-
+        dyn({{ $object }}).?webhooks.orValue([]).map(webhook, [
+        {{- range $fields }}
+        webhook.?{{ . }},
+        {{- end }}
+        webhook.clientConfig.?service, webhook.clientConfig.?url]) +
+        [[{{ range list "labels" "annotations" "finalizers" }}dyn({{ $object }}).metadata.?{{ . }}, {{ end }}dyn({{ $object }}).metadata.?ownerReferences]]
+    {{- end }}
+  validations:
+    # A webhook with other rules would see, or could change, any object in the cluster.
+    - expression: variables.new == variables.old
+      message: nova may change only the caBundle of its webhooks
+      reason: Forbidden
 {{- if include "nova.classes" . }}
 ---
 apiVersion: admissionregistration.k8s.io/v1
@@ -39,7 +73,6 @@ webhooks:
       - {name: no-class, expression: "object.spec.?runtimeClassName.orValue('') == ''"}
     clientConfig:
       service: {namespace: {{ $.Release.Namespace }}, name: nova-webhook, path: /enrol/{{ $class }}}
-      caBundle: {{ get $tls "ca.crt" }}
     failurePolicy: Fail
     sideEffects: None
     admissionReviewVersions: [v1]
@@ -52,7 +85,6 @@ webhooks:
       - {name: nova-class, expression: "object.spec.?runtimeClassName.orValue('') in ['nova', 'nova-runc']"}
     clientConfig:
       service: {namespace: {{ .Release.Namespace }}, name: nova-webhook, path: /mutate}
-      caBundle: {{ get $tls "ca.crt" }}
     failurePolicy: Fail
     # Other webhooks may add containers that have probes.
     reinvocationPolicy: IfNeeded
@@ -71,7 +103,6 @@ webhooks:
       - {name: new-spec, expression: "oldObject == null || object.?spec != oldObject.?spec"}
     clientConfig:
       service: {namespace: {{ .Release.Namespace }}, name: nova-webhook, path: /validate-resource}
-      caBundle: {{ get $tls "ca.crt" }}
     failurePolicy: Fail
     sideEffects: None
     admissionReviewVersions: [v1]
@@ -83,7 +114,6 @@ webhooks:
       - {name: about-pod, expression: "object.?regarding.?kind.orValue('') == 'Pod' || has(object.metadata.annotations)"}
     clientConfig:
       service: {namespace: {{ .Release.Namespace }}, name: nova-webhook, path: /validate}
-      caBundle: {{ get $tls "ca.crt" }}
     failurePolicy: Fail
     sideEffects: None
     admissionReviewVersions: [v1]
@@ -97,7 +127,6 @@ webhooks:
       - {{ include "nova.startsContainer" . | indent 8 | trim }}
     clientConfig:
       service: {namespace: {{ .Release.Namespace }}, name: nova-webhook, path: /validate-environment}
-      caBundle: {{ get $tls "ca.crt" }}
     failurePolicy: Fail
     sideEffects: None
     admissionReviewVersions: [v1]
@@ -124,7 +153,6 @@ webhooks:
     {{- end }}
     clientConfig:
       service: {namespace: {{ $.Release.Namespace }}, name: nova-webhook, path: /validate}
-      caBundle: {{ get $tls "ca.crt" }}
     # Admit objects while the webhook is down. The controller and the driver validate them again.
     failurePolicy: Ignore
     timeoutSeconds: 5

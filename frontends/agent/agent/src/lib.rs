@@ -53,7 +53,7 @@ pub use agent::Agent;
 pub use placement::Placement;
 pub use placement::load::load_placements;
 pub use supervisors::{SYSCALL_SUPERVISOR, StartError, SupervisorStatus, dedicated_state_dir, shared_name};
-pub use syscalls::{SyscallError, SyscallIntegration};
+pub use syscalls::{ContainerImage, SyscallError, SyscallIntegration};
 
 /// Locks `mutex`, ignoring poisoning. No update under the agent's locks can panic halfway.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -24,6 +24,7 @@ mod node_config;
 mod nri;
 mod paths;
 mod placements;
+mod recordings;
 mod run;
 mod secrets;
 mod services;
@@ -62,6 +63,9 @@ enum Command {
         /// Print all of its network records, and those that show gaps in the logs
         #[arg(long, requires = "namespace")]
         complete: bool,
+        /// Print all of its recorded and denied syscalls
+        #[arg(long, requires = "namespace", conflicts_with = "complete")]
+        syscalls: bool,
     },
     /// The OCI hook of containers with a syscall profile
     #[command(hide = true)]
@@ -79,7 +83,8 @@ fn main() -> ExitCode {
         Command::Run(options) => run(*options),
         Command::Install(options) => install::install(&options),
         Command::Uninstall(options) => install::uninstall(&options),
-        Command::Audit { namespace: Some(namespace), complete: true } => history::print(&namespace),
+        Command::Audit { namespace: Some(namespace), complete: true, .. } => history::print(&namespace),
+        Command::Audit { namespace: Some(namespace), syscalls: true, .. } => recordings::print(&namespace),
         Command::Audit { namespace, .. } => events::print_history(namespace.as_deref()),
         Command::CheckMounts { export_dir } => nri::check_mounts(&export_dir),
         Command::Pause => loop {

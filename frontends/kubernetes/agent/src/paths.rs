@@ -36,6 +36,8 @@ pub(crate) const CURRENT_RELEASE: &str = "/var/lib/nova/current";
 pub(crate) const CACHE: &str = "/var/lib/nova/cache";
 /// The file offsets of the chart's Collector.
 pub(crate) const AUDIT_EXPORT_STATE: &str = "/var/lib/nova/audit-export";
+/// The syscall recordings of pods, as `<pod UID>.jsonl`.
+pub(crate) const RECORDINGS: &str = "/var/lib/nova/recordings";
 /// State of dedicated supervisors, in `<workload>.<tenant>/`.
 pub(crate) const DEDICATED_STATE: &str = "/var/lib/nova/dedicated";
 

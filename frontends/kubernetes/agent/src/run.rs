@@ -79,6 +79,7 @@ fn spawn_sources(context: &Context, agent: &Arc<Agent>, kata: Option<KataMonitor
     tasks.spawn(crate::syscalls::deliver(context.clone(), Arc::clone(agent)));
 
     tasks.spawn(logs::run(Arc::clone(agent)));
+    tasks.spawn(crate::recordings::run(context.clone()));
     tasks.spawn(crate::events::run(context.clone()));
 
     let (pending, upgrade) = watch::channel(Some("the supervisors are starting".to_owned()));

@@ -30,6 +30,7 @@ pub(crate) fn prepare(options: &Options, agent: &mut RunOptions) -> anyhow::Resu
     let state = paths::instance_state(paths::SYSCALLS);
     files::create_dir(&run, 0o700, Some(UID))?;
     files::create_state_dir(&state, UID)?;
+    files::create_dir(Path::new(paths::RECORDINGS), 0o700, Some(UID))?;
     files::create_dir(&Path::new(INPUTS).join("profiles"), 0o755, None)?;
 
     let config = toml::to_string(&config_file(options, &run, &state))?;
@@ -55,6 +56,7 @@ fn config_file(options: &Options, run: &Path, state: &Path) -> ConfigFile {
     config.profiles.dir = Some(Path::new(INPUTS).join("profiles"));
     config.profiles.keys = Some(Path::new(paths::SECRETS).join("keys.json"));
     config.profiles.serials = Some(state.join("serials.json"));
+    config.recording.dir = Some(paths::RECORDINGS.into());
 
     config.audit.file = Some(paths::syscall_audit_file());
     config.audit.retain_bytes = Some(crate::logs::AUDIT_RETAIN_BYTES.into());

@@ -14,6 +14,10 @@ use crate::policy::schema::{object, text, typed};
 #[derive(Debug, Clone, Default, PartialEq, CustomResource, Serialize, Deserialize)]
 #[kube(group = "nova.io", version = "v1alpha1", kind = "PolicyCeiling", derive = "PartialEq", category = "nova")]
 #[kube(doc = "Limits the destinations that the nova pods of some namespaces can be granted.")]
+#[kube(printcolumn = r#"{"name": "Namespaces", "type": "string", "jsonPath": ".spec.namespaceSelector"}"#)]
+#[kube(printcolumn = r#"{"name": "Allow", "type": "string", "jsonPath": ".spec.allow"}"#)]
+#[kube(printcolumn = r#"{"name": "Deny", "type": "string", "jsonPath": ".spec.deny"}"#)]
+#[kube(printcolumn = r#"{"name": "Age", "type": "date", "jsonPath": ".metadata.creationTimestamp"}"#)]
 #[serde(rename_all = "camelCase")]
 pub struct PolicyCeilingSpec {
     /// The namespaces. An empty selector matches all.

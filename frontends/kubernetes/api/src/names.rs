@@ -1,6 +1,6 @@
 //! Well-known labels, annotations, paths and object names. The chart uses the same values.
 
-use sha2::{Digest, Sha256};
+pub use nova_model::service_account::{hashed_label, workload_id};
 
 /// Node label that RuntimeClasses select. The controller sets it to `true` once the node's agent is ready.
 pub const NODE_READY_LABEL: &str = "nova.io/ready";
@@ -8,6 +8,8 @@ pub const NODE_READY_LABEL: &str = "nova.io/ready";
 pub const NODE_KATA_LABEL: &str = "nova.io/kata";
 /// Namespace label. If `true`, every container in the namespace needs a syscall profile, and exec is refused.
 pub const REQUIRE_PROFILES_LABEL: &str = "nova.io/require-syscall-profiles";
+/// Namespace label. If `true`, the syscalls of new containers that have no profile are recorded.
+pub const RECORD_SYSCALLS_LABEL: &str = "nova.io/record-syscalls";
 /// Namespace label. If `true`, it implies [`REQUIRE_PROFILES_LABEL`], and admission accepts only hardened Kata pods.
 pub const STRICT_LABEL: &str = "nova.io/strict";
 /// Namespace label. If it is [`AUDIT_MODE`], calls that the namespace's Policies would deny are allowed and logged.
@@ -62,20 +64,4 @@ pub fn is_confined_command(command: &[String]) -> bool {
     let is_probe = |program: &String| program.strip_prefix(CONTAINER_BIN_DIR) == Some("/nova-probe");
     matches!(command, [program, kind, ..] if is_probe(program) && ["http", "tcp", "grpc"].contains(&kind.as_str()))
         || command.iter().take(SHIM_PREFIX.len()).eq(SHIM_PREFIX)
-}
-
-/// Returns the workload ID of a ServiceAccount. It is the same name, unless that is not a valid workload ID.
-pub fn workload_id(service_account: &str) -> String {
-    match nova_model::parse_workload_id(service_account) {
-        Ok(id) => id.into(),
-        Err(_) => hashed_label(service_account, 63),
-    }
-}
-
-/// Returns a DNS label of at most `max_len` bytes that resembles `text` and ends in 48 bits of its digest.
-pub fn hashed_label(text: &str, max_len: usize) -> String {
-    let digest: String = Sha256::digest(text).iter().take(6).map(|byte| format!("{byte:02x}")).collect();
-    let replace = |char: char| if char.is_ascii_alphanumeric() { char.to_ascii_lowercase() } else { '-' };
-    let start: String = text.chars().map(replace).take(max_len.saturating_sub(digest.len() + 1)).collect();
-    format!("{start}-{digest}").trim_start_matches('-').to_owned()
 }

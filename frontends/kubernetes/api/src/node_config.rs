@@ -17,6 +17,10 @@ use serde::{Deserialize, Serialize};
 pub struct NodeConfigSpec {
     /// The node's pods, by UID.
     pub pods: BTreeMap<String, NodePod>,
+    /// The time at which each workload that has left the node did so, by `TENANT/NAME`, in Unix seconds. The node's
+    /// audit records about it can still be trusted.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub former_workloads: BTreeMap<String, u64>,
     /// Pods that cannot run, by UID, with the reason and a remedy.
     pub rejected_pods: BTreeMap<String, String>,
     /// The signed bundle of the shared supervisors.

@@ -61,6 +61,9 @@ pub struct Confinement {
     pub image: String,
     /// Whether the container has a profile, or has had one. It then never starts unconfined.
     pub confined: bool,
+    /// Whether its syscalls are recorded, because it has no profile.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub recorded: bool,
     /// The reason why it must not start, with a remedy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub refusal: Option<String>,

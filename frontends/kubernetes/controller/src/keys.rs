@@ -25,7 +25,7 @@ use sha2::{Digest, Sha256};
 use x509_parser::pem::Pem;
 use zeroize::Zeroizing;
 
-const MANAGER: &str = "nova-controller";
+pub(crate) const MANAGER: &str = "nova-controller";
 const CA_LIFETIME: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
 /// Certificates are backdated by a tenth of their lifetime, up to this, because the clocks of nodes differ.
 const MAX_BACKDATING: Duration = Duration::from_secs(300);
@@ -219,7 +219,7 @@ fn metadata(name: &str) -> ObjectMeta {
     ObjectMeta { name: Some(name.to_owned()), labels: Some(labels.into()), ..Default::default() }
 }
 
-fn params(common_name: &str, lifetime: Duration) -> CertificateParams {
+pub(crate) fn params(common_name: &str, lifetime: Duration) -> CertificateParams {
     let mut params = CertificateParams::default();
     let now = SystemTime::now();
     params.distinguished_name = DistinguishedName::new();

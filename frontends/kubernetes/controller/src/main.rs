@@ -35,7 +35,7 @@ struct Cli {
 enum Command {
     /// Run the controller and the admission webhook
     Run(Box<RunOptions>),
-    /// Run only the admission webhook, without access to the API server
+    /// Run only the admission webhook
     Webhook(WebhookOptions),
     /// Check that the controller is pinned to nodes without tenant pods
     CheckPlacement(PlacementOptions),
@@ -91,13 +91,14 @@ fn confine(command: &Command, allow_no_landlock: bool) -> anyhow::Result<()> {
             }
         }
         Command::Webhook(options) => {
-            sandbox.read(&options.certificate);
-            sandbox.read(&options.key);
+            for file in options.files() {
+                sandbox.read(file);
+            }
         }
         Command::CheckPlacement(_) | Command::Uninstall(_) => {}
     }
 
-    if !matches!(command, Command::Webhook(_)) {
+    if !matches!(command, Command::Webhook(options) if options.files().next().is_some()) {
         allow_api_access(&mut sandbox);
     }
 

@@ -48,12 +48,12 @@ pub struct RunOptions {
     /// Trust domain of the workloads' SPIFFE IDs
     #[arg(long, value_name = "DOMAIN", value_parser = nova_model::parse_trust_domain)]
     trust_domain: String,
-    /// Namespace of the Lease and the keys [default: the pod's own]
-    #[arg(long)]
-    namespace: Option<String>,
     /// Hold risky changes until one of these keys approves: {kid: [algorithm, PEM]}
     #[arg(long, value_name = "FILE")]
     approvers: Option<PathBuf>,
+    /// The keys that approve the risks of syscall profiles, in the same format
+    #[arg(long, value_name = "FILE", requires = "approvers")]
+    security_approvers: Option<PathBuf>,
     /// JSON list of the external CAs that rules can name
     #[arg(long, value_name = "FILE")]
     external_cas: Option<PathBuf>,
@@ -94,18 +94,13 @@ struct Replica {
 impl RunOptions {
     /// Returns the files that the controller reads, apart from its cluster configuration.
     pub fn files(&self) -> impl Iterator<Item = &PathBuf> {
-        let webhook = [&self.webhook.certificate, &self.webhook.key].into_iter();
-        webhook.chain(&self.approvers).chain(&self.external_cas).chain(self.vault.files())
+        let approvers = self.approvers.iter().chain(&self.security_approvers);
+        self.webhook.files().chain(approvers).chain(&self.external_cas).chain(self.vault.files())
     }
 
     fn settings(&self) -> anyhow::Result<Settings> {
-        let approvers = match &self.approvers {
-            Some(path) => {
-                let json = read_file(path)?;
-                Some(VerifyKeys::from_json(&json).context("invalid --approvers")?)
-            }
-            None => None,
-        };
+        let approvers = read_keys(self.approvers.as_deref()).context("invalid --approvers")?;
+        let security = read_keys(self.security_approvers.as_deref()).context("invalid --security-approvers")?;
 
         let external_cas = match &self.external_cas {
             Some(path) => serde_json::from_str(&read_file(path)?).context("invalid --external-cas")?,
@@ -113,6 +108,7 @@ impl RunOptions {
         };
 
         let mut settings = Settings::new(self.trust_domain.clone(), approvers, self.engine, external_cas)?;
+        settings.security_approvers = security.unwrap_or_default();
         settings.uses_spire = self.spire;
         Ok(settings)
     }
@@ -133,7 +129,7 @@ pub async fn run(options: RunOptions, shutdown: impl Future<Output = ()>) -> any
         tokio::spawn(server.run(ComponentRegistry::new(vec![Arc::clone(&metrics) as _])));
     }
 
-    let namespace = options.namespace.clone().unwrap_or_else(|| client.default_namespace().to_owned());
+    let namespace = options.webhook.namespace(&client);
     // Invalid keys must halt a rollout, since a leader without keys could not revoke anything.
     let initial_keys = match timeout(KEYS_TIMEOUT, Keys::load_or_create(&client, &namespace)).await {
         Ok(Ok(keys)) => Some(Arc::new(keys)),
@@ -311,6 +307,11 @@ async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
 
 fn now_ms() -> u64 {
     milliseconds(SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default())
+}
+
+fn read_keys(path: Option<&Path>) -> anyhow::Result<Option<VerifyKeys>> {
+    let Some(path) = path else { return Ok(None) };
+    Ok(Some(VerifyKeys::from_json(&read_file(path)?)?))
 }
 
 fn read_file(path: &Path) -> anyhow::Result<String> {

@@ -14,6 +14,15 @@ use super::{SyscallError, SyscallIntegration, endpoint_entry, ready};
 use crate::lock;
 use crate::placement::Placement;
 
+/// The image of a container that starts through the shim.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ContainerImage {
+    /// The image's profile must be active.
+    Confined(ImageDigest),
+    /// The image is one of the pod's `recorded_images`.
+    Recorded(ImageDigest),
+}
+
 impl SyscallIntegration {
     /// Registers this boot of a pod that has `container_profiles`. `dir` is the directory of its sockets.
     pub(crate) fn admit_containers(
@@ -34,16 +43,29 @@ impl SyscallIntegration {
         })
     }
 
+    /// Publishes a change to the `recorded_images` of a running pod.
+    pub(crate) fn update_recorded_images(&self, placement: &Placement) {
+        let images = &placement.spec().recorded_images;
+        match lock(&self.rows).get_mut(placement.pod_uid()) {
+            Some(row) if row.recorded_images != *images => row.recorded_images.clone_from(images),
+            _ => return,
+        }
+        self.publish();
+    }
+
     /// Returns the ticket for a container of `image` in a running pod.
     ///
     /// # Errors
-    /// Fails unless the syscall supervisor has the image's profile and a connection from the pod's forwarder.
-    pub async fn ticket(&self, pod_uid: &str, image: ImageDigest) -> Result<Ticket, SyscallError> {
+    /// Fails unless the syscall supervisor knows how to treat the image, and has a connection from the pod's forwarder.
+    pub async fn ticket(&self, pod_uid: &str, image: ContainerImage) -> Result<Ticket, SyscallError> {
+        let needs_profile = matches!(image, ContainerImage::Confined(_));
+        let (ContainerImage::Confined(image) | ContainerImage::Recorded(image)) = image;
         let token = self.boot_token(pod_uid).ok_or(SyscallError::NoForwarder)?;
 
         let socket = self.config()?.socket;
         let rows = ready::profiles(&socket).await.map_err(|error| SyscallError::Unavailable(socket, error))?;
-        match rows.iter().find(|row| row.pod_uid == pod_uid && row.image.as_ref() == Some(&image)) {
+        let row = rows.iter().find(|row| row.pod_uid == pod_uid && row.image.as_ref() == Some(&image));
+        match row.filter(|row| row.profile.is_some() || !needs_profile) {
             Some(row) if row.connected => Ok(Ticket::derive(token, image)),
             Some(_) => Err(SyscallError::Pending("connection from the pod")),
             None => Err(SyscallError::Pending("valid profile for the image")),

@@ -21,6 +21,7 @@ use nova_profile::store::AppIdentity;
 use nova_proto::ids::{BootToken, ImageDigest, WorkloadId};
 use nova_syscall_config::{Config, EndpointEntry, EndpointsFile};
 
+pub use self::containers::ContainerImage;
 pub(crate) use self::containers::check_selection;
 use self::profile_cache::ProfileCache;
 pub(crate) use self::ready::ProbeError;
@@ -225,7 +226,8 @@ fn is_recorded(placement: &Placement) -> bool {
 /// Builds a pod's endpoints file entry, which identifies its guest and selects its profile.
 fn endpoint_entry(placement: &Placement, generation: u64, token: &[u8; 16], backend: &Backend) -> EndpointEntry {
     let guest = Guest { backend: backend.clone(), boot_token: BootToken(*token) };
-    let entry = EndpointEntry::new(&placement.endpoint, generation, guest);
+    let mut entry = EndpointEntry::new(&placement.endpoint, generation, guest);
+    entry.recorded_images.clone_from(&placement.spec().recorded_images);
     if is_recorded(placement) { entry.with_recording() } else { entry }
 }
 

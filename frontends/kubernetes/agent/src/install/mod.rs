@@ -36,8 +36,20 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Everything that `install` and the agent keep in [`paths::STATE`]. The `nova` command keeps root's own secrets and
 /// workloads there too, and those must survive.
-const STATE_ENTRIES: [&str; 11] =
-    ["a", "b", "audit-export", "cache", "dedicated", "syscalls", "kata", "current", "previous", "releases", "install"];
+const STATE_ENTRIES: [&str; 12] = [
+    "a",
+    "b",
+    "audit-export",
+    "cache",
+    "dedicated",
+    "syscalls",
+    "recordings",
+    "kata",
+    "current",
+    "previous",
+    "releases",
+    "install",
+];
 
 /// Options of both `install` and `uninstall`.
 #[derive(Debug, clap::Args)]

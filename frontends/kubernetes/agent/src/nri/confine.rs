@@ -1,15 +1,14 @@
-//! Starts a container under its syscall profile, or refuses it.
+//! Starts a container under its syscall profile or the recorder, or refuses it.
 
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
-use nova_agent::{Agent, SyscallError};
+use nova_agent::{Agent, ContainerImage, SyscallError};
 use nova_kube_api::names::{CONTAINER_BIN_DIR, SHIM_PREFIX};
 use nova_kube_api::node_config::NodePod;
 use nova_kube_api::syscall_profile::pinned_digest;
-use nova_proto::ids::ImageDigest;
 use nova_proto::syscalls::ticket::{TICKET_VARIABLE, Ticket};
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use serde_json::Value;
@@ -38,7 +37,7 @@ pub(super) enum ConfineError {
     Supervisor(#[from] SyscallError),
 }
 
-/// Returns the container's ticket if it has a profile. Waits for the controller and the syscall supervisor.
+/// Returns the container's ticket if it has a profile or is recorded. Waits for the controller and the syscall supervisor.
 pub(super) async fn ticket(
     context: &Context,
     agent: &Agent,
@@ -132,8 +131,8 @@ fn is_same_file(file: &File, source: &Path) -> bool {
     }
 }
 
-/// Returns the image whose profile confines the container, or `None` if it runs unconfined.
-fn select(pod: Option<&NodePod>, container: &Container) -> Result<Option<ImageDigest>, ConfineError> {
+/// Returns the container's image, or `None` if it starts without the shim.
+fn select(pod: Option<&NodePod>, container: &Container) -> Result<Option<ContainerImage>, ConfineError> {
     // NRI would replace only the first of several definitions.
     if has_ticket(container) {
         return Err(ConfineError::ReservedVariable);
@@ -151,9 +150,11 @@ fn select(pod: Option<&NodePod>, container: &Container) -> Result<Option<ImageDi
         return Err(ConfineError::Unlisted);
     }
 
+    let digest = || pinned_digest(&entry.image).ok_or(ConfineError::Unlisted);
     match &entry.refusal {
         Some(reason) => Err(ConfineError::Refused(reason.clone())),
-        None if entry.confined => pinned_digest(&entry.image).map(Some).ok_or(ConfineError::Unlisted),
+        None if entry.confined => Ok(Some(ContainerImage::Confined(digest()?))),
+        None if entry.recorded => Ok(Some(ContainerImage::Recorded(digest()?))),
         None => Ok(None),
     }
 }
@@ -182,14 +183,14 @@ mod tests {
             image: image.to_owned(),
             confined,
             refusal: refusal.map(str::to_owned),
-            warning: None,
+            ..Confinement::default()
         };
 
         let entries = [entry(&pinned, true, None), entry("log:1", false, None), entry(&pinned, true, Some("deleted"))];
         let containers = ["app", "log", "job"].map(str::to_owned).into_iter().zip(entries).collect();
         let pod = NodePod { containers, ..NodePod::default() };
         let select = |name, image| select(Some(&pod), &container(name, image));
-        assert_eq!(select("app", &pinned).unwrap().unwrap().as_str(), digest);
+        assert_eq!(select("app", &pinned).unwrap(), Some(ContainerImage::Confined(digest.parse().unwrap())));
         assert!(matches!(select("log", "log:1"), Ok(None)));
         assert!(matches!(select("job", &pinned), Err(ConfineError::Refused(_))));
 

@@ -40,7 +40,7 @@ pub struct PolicyStatus {
     pub observed_generation: i64,
     /// `Ready` is true if the state is `Active`.
     pub conditions: Vec<Condition>,
-    /// The number of rules in force.
+    /// The number of rules in force, without those that a ceiling forbids entirely.
     pub rules_in_force: i64,
     /// The reasons why the Policy is invalid, each with a remedy.
     pub errors: Vec<String>,

@@ -1,4 +1,4 @@
-//! The webhook's TLS certificate and key, reloaded when their files change.
+//! The webhook's current TLS certificate and key, and their source if they come from files.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -34,24 +34,45 @@ pub(super) enum CertificateError {
 #[error("{0}; keeping the previous certificate")]
 struct CertificateReloadError(CertificateError);
 
-/// A rustls certificate resolver backed by watched files.
-#[derive(Debug)]
+/// A rustls certificate resolver. Handshakes fail until it has a certificate.
+#[derive(Debug, Default)]
 pub(super) struct CertificateResolver {
-    chain: PathBuf,
-    key: PathBuf,
     current: ArcSwapOption<CertifiedKey>,
 }
 
+/// The watched files that supply a [`CertificateResolver`].
+pub(super) struct CertificateFiles {
+    chain: PathBuf,
+    key: PathBuf,
+    resolver: Arc<CertificateResolver>,
+}
+
+/// Parses a PEM certificate chain and its private key. Returns `None` if either is invalid, or they do not match.
+pub(super) fn certified_key(chain: &[u8], key: &[u8]) -> Option<CertifiedKey> {
+    let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<_, _>>().ok()?;
+    let key = PrivateKeyDer::from_pem_slice(key).ok()?;
+    CertifiedKey::from_der(chain, key, &aws_lc_rs::default_provider()).ok()
+}
+
 impl CertificateResolver {
-    /// Loads a certificate chain and its private key.
+    pub(super) fn set(&self, certified_key: CertifiedKey) {
+        self.current.store(Some(Arc::new(certified_key)));
+    }
+}
+
+impl CertificateFiles {
+    /// Loads a certificate chain and its private key into `resolver`.
     ///
     /// # Errors
     /// Fails if either file is unreadable or invalid, or if they do not match.
-    pub(super) fn open(chain: PathBuf, key: PathBuf) -> Result<Self, CertificateError> {
-        let resolver = Self { chain, key, current: ArcSwapOption::empty() };
-        let certified_key = resolver.load()?;
-        resolver.current.store(Some(Arc::new(certified_key)));
-        Ok(resolver)
+    pub(super) fn open(
+        chain: PathBuf,
+        key: PathBuf,
+        resolver: Arc<CertificateResolver>,
+    ) -> Result<Self, CertificateError> {
+        let files = Self { chain, key, resolver };
+        files.resolver.set(files.load()?);
+        Ok(files)
     }
 
     fn load(&self) -> Result<CertifiedKey, CertificateError> {
@@ -75,7 +96,7 @@ impl ResolvesServerCert for CertificateResolver {
     }
 }
 
-impl Component for CertificateResolver {
+impl Component for CertificateFiles {
     fn name(&self) -> String {
         "certificate".to_owned()
     }
@@ -86,7 +107,7 @@ impl Component for CertificateResolver {
 
     fn reload(&self) -> Result<(), BoxError> {
         let certified_key = self.load().map_err(CertificateReloadError)?;
-        self.current.store(Some(Arc::new(certified_key)));
+        self.resolver.set(certified_key);
         Ok(())
     }
 }

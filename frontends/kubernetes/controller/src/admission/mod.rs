@@ -18,6 +18,7 @@ mod certificate;
 mod connections;
 mod environment;
 mod event;
+mod issuer;
 mod meta;
 mod mutate;
 pub mod pod;
@@ -32,9 +33,10 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use clap::Args;
+use kube::Client;
 use nova_daemon::component::ComponentRegistry;
 
-use self::certificate::CertificateResolver;
+use self::certificate::{CertificateFiles, CertificateResolver};
 pub use self::event::PodDirectory;
 use self::pod::ClusterConfig;
 use self::server::Webhook;
@@ -45,18 +47,32 @@ pub struct WebhookOptions {
     /// Listen address, printed to stdout (port 0 picks a free port)
     #[arg(long = "webhook-listen", value_name = "ADDRESS", default_value = "[::]:8443")]
     pub listen: SocketAddr,
-    /// PEM certificate chain, reloaded on change
-    #[arg(long = "webhook-certificate", value_name = "FILE")]
-    pub certificate: PathBuf,
+    /// PEM certificate chain, reloaded on change [default: issue one, and store it in the Secret nova-webhook]
+    #[arg(long = "webhook-certificate", value_name = "FILE", requires = "key")]
+    certificate: Option<PathBuf>,
     /// PEM private key, reloaded on change
-    #[arg(long = "webhook-key", value_name = "FILE")]
-    pub key: PathBuf,
+    #[arg(long = "webhook-key", value_name = "FILE", requires = "certificate")]
+    key: Option<PathBuf>,
+    /// Namespace of nova's own objects [default: the pod's own]
+    #[arg(long)]
+    namespace: Option<String>,
     /// Name of the CSI driver that provides socket volumes
     #[arg(long, default_value = nova_proto::uds::DRIVER)]
     driver: String,
     /// Runtime class of VMs that another node agent serves (may be repeated)
     #[arg(long = "machine-class")]
     machines: Vec<String>,
+}
+
+impl WebhookOptions {
+    /// Returns the files of the certificate. Without any, the webhook needs the API server.
+    pub fn files(&self) -> impl Iterator<Item = &PathBuf> {
+        self.certificate.iter().chain(&self.key)
+    }
+
+    pub(crate) fn namespace(&self, client: &Client) -> String {
+        self.namespace.clone().unwrap_or_else(|| client.default_namespace().to_owned())
+    }
 }
 
 /// Serves the webhook until `shutdown` resolves, then drains the requests in flight. Reviews of Events need `pods`.
@@ -68,17 +84,30 @@ pub async fn serve(
     pods: Option<PodDirectory>,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
-    let certificate = CertificateResolver::open(options.certificate, options.key)?;
-    let certificate = Arc::new(certificate);
-    let tls = server::acceptor(Arc::clone(&certificate))?;
+    let resolver = Arc::<CertificateResolver>::default();
+    let tls = server::acceptor(Arc::clone(&resolver))?;
+    supply_certificate(&options, resolver).await?;
 
     let listener =
         server::listen(options.listen).await.with_context(|| format!("cannot listen on {}", options.listen))?;
     let address = listener.local_addr()?;
     writeln!(io::stdout(), "listening on {address}")?;
 
-    tokio::spawn(ComponentRegistry::new(vec![certificate]).watch());
     let webhook = Webhook::new(ClusterConfig { driver: options.driver, vm_runtime_classes: options.machines }, pods);
     server::serve(listener, tls, Arc::new(webhook), shutdown).await;
+    Ok(())
+}
+
+/// Starts the task that keeps the certificate in `resolver` current.
+async fn supply_certificate(options: &WebhookOptions, resolver: Arc<CertificateResolver>) -> anyhow::Result<()> {
+    if let (Some(chain), Some(key)) = (&options.certificate, &options.key) {
+        let files = CertificateFiles::open(chain.clone(), key.clone(), resolver)?;
+        tokio::spawn(ComponentRegistry::new(vec![Arc::new(files)]).watch());
+        return Ok(());
+    }
+
+    let client = Client::try_default().await.context("failed to load the cluster configuration")?;
+    let namespace = options.namespace(&client);
+    tokio::spawn(Box::pin(async move { issuer::run(client, namespace, &resolver).await }));
     Ok(())
 }

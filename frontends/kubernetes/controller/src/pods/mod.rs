@@ -19,7 +19,7 @@ use nova_model::{Placement, TenantSettings};
 
 pub(crate) use self::info::{ContainerInfo, PodInfo};
 pub(crate) use self::ports::{PodPort, is_numbered_port_name, numbered_port_name};
-pub(crate) use self::services::{ServiceInfo, Services};
+pub(crate) use self::services::Services;
 pub(crate) use self::sockets::SocketPolicies;
 use crate::memo::reuse;
 

@@ -144,7 +144,7 @@ fn service_ports<'a>(pod: &PodInfo, services: &[&'a Service]) -> impl Iterator<I
     ports.filter(|port| port.protocol.as_deref().is_none_or(|name| name == "TCP"))
 }
 
-pub(super) fn target(pod: &PodInfo, port: &ServicePort) -> Option<u16> {
+fn target(pod: &PodInfo, port: &ServicePort) -> Option<u16> {
     match &port.target_port {
         None => port.port.try_into().ok(),
         Some(IntOrString::Int(number)) => (*number).try_into().ok(),

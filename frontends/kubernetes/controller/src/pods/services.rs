@@ -1,15 +1,16 @@
-//! Finds the workloads and target ports behind the Services of one namespace.
+//! Keeps the workloads and target ports behind the Services of one namespace.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
+use k8s_openapi::api::core::v1 as core;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kube::ResourceExt;
 use nova_kube_api::names;
 use nova_kube_api::policy::ServiceBackend;
+use nova_policy::service::{Backend, Pod, ServiceInfo, ServicePort, ServiceSpec, TargetPort};
 
 use super::info::PodInfo;
-use super::ports::target;
 
 /// Maximum size of the backends of one namespace as JSON. They are stored in its PolicyState.
 const MAX_BYTES: usize = 256 << 10;
@@ -21,32 +22,25 @@ pub(crate) type Backends = BTreeMap<String, Vec<ServiceBackend>>;
 #[derive(Default)]
 pub(crate) struct Services(pub(crate) BTreeMap<String, ServiceInfo>);
 
-/// A Service and the pods that it selects.
-#[derive(Default)]
-pub(crate) struct ServiceInfo {
-    pub(crate) ports: Vec<ServicePort>,
-    pub(crate) cluster_ips: Vec<String>,
-    pub(crate) external_name: Option<String>,
-    /// While the Service selects no pod, these are the last known, so that rules do not change.
-    pub(crate) backends: Vec<ServiceBackend>,
-    /// Whether the Service has a selector that matches no pod.
-    pub(crate) is_idle: bool,
-    /// Whether `backends` is empty only because the namespace exceeds its limit.
-    pub(crate) is_omitted: bool,
-}
-
 impl Services {
     /// Matches `services` with `pods`, which include those outside nova.
-    pub(super) fn new(pods: &[&Arc<PodInfo>], services: &[&Service], previous: &Self) -> Self {
+    pub(super) fn new(pods: &[&Arc<PodInfo>], services: &[&core::Service], previous: &Self) -> Self {
+        let pods: Vec<_> = pods.iter().map(|pod| convert_pod(pod)).collect();
+
         let mut left = MAX_BYTES;
         let mut by_name = BTreeMap::new();
         for service in services {
             let Some(spec) = &service.spec else { continue };
             let name = service.name_any();
-            let mut info = ServiceInfo::new(spec, pods, previous.0.get(&name));
+            let mut info = ServiceInfo::new(convert_spec(spec), &pods);
+
+            // Scaling to zero must not change the rules.
+            if let Some(last) = previous.0.get(&name).filter(|_| info.is_idle) {
+                info.backends.clone_from(&last.backends);
+            }
 
             if !info.backends.is_empty() {
-                let size = name.len() + serde_json::to_vec(&info.backends).map_or(0, |json| json.len());
+                let size = name.len() + serde_json::to_vec(&stored_backends(&info)).map_or(0, |json| json.len());
                 if size <= left {
                     left -= size;
                 } else {
@@ -63,60 +57,50 @@ impl Services {
 
     /// Restores the result of [`Services::to_stored`], for use as the previous state.
     pub(crate) fn restore(stored: &Backends) -> Self {
-        let info = |backends: &Vec<_>| ServiceInfo { backends: backends.clone(), ..ServiceInfo::default() };
-        Self(stored.iter().map(|(name, backends)| (name.clone(), info(backends))).collect())
+        Self(stored.iter().map(|(name, backends)| (name.clone(), restore_service(backends))).collect())
     }
 
     /// Returns the state that the next leader needs for the Services that then have no pods.
     pub(crate) fn to_stored(&self) -> Backends {
         let known = self.0.iter().filter(|(_, info)| !info.backends.is_empty());
-        known.map(|(name, info)| (name.clone(), info.backends.clone())).collect()
+        known.map(|(name, info)| (name.clone(), stored_backends(info))).collect()
     }
 }
 
-impl ServiceInfo {
-    fn new(spec: &ServiceSpec, pods: &[&Arc<PodInfo>], previous: Option<&Self>) -> Self {
-        let external_name = match spec.type_.as_deref() {
-            Some("ExternalName") => spec.external_name.clone(),
-            _ => None,
-        };
-        let cluster_ips = spec.cluster_ips.iter().flatten().filter(|ip| *ip != "None").cloned().collect();
-        let info =
-            Self { ports: spec.ports.clone().unwrap_or_default(), cluster_ips, external_name, ..Self::default() };
+fn stored_backends(info: &ServiceInfo) -> Vec<ServiceBackend> {
+    let convert = |Backend { workload, ports, ordinary }| ServiceBackend { workload, ports, ordinary };
+    info.backends.iter().cloned().map(convert).collect()
+}
 
-        let Some(selector) = &spec.selector else { return info };
-        if selector.is_empty() || info.external_name.is_some() {
-            return info;
-        }
+fn restore_service(backends: &[ServiceBackend]) -> ServiceInfo {
+    let convert = |ServiceBackend { workload, ports, ordinary }| Backend { workload, ports, ordinary };
+    ServiceInfo { backends: backends.iter().cloned().map(convert).collect(), ..ServiceInfo::default() }
+}
 
-        let selects = |pod: &&&Arc<PodInfo>| selector.iter().all(|(key, value)| pod.labels.get(key) == Some(value));
-        let backends: BTreeSet<_> = pods.iter().filter(selects).map(|pod| info.backend_of(pod)).collect();
-        if backends.is_empty() {
-            return Self {
-                backends: previous.map(|last| last.backends.clone()).unwrap_or_default(),
-                is_idle: true,
-                ..info
-            };
-        }
-
-        Self { backends: backends.into_iter().collect(), ..info }
+fn convert_pod(pod: &PodInfo) -> Pod<'_> {
+    let ports = pod.containers.iter().flat_map(|container| &container.ports);
+    Pod {
+        labels: &pod.labels,
+        workload: names::workload_id(&pod.service_account),
+        is_ordinary: !pod.is_nova(),
+        named_ports: ports.filter_map(|(number, name)| Some((name.as_deref()?, *number))).collect(),
     }
+}
 
-    pub(crate) fn has_nova_pods(&self) -> bool {
-        self.backends.iter().any(|backend| !backend.ordinary)
+fn convert_spec(spec: &core::ServiceSpec) -> ServiceSpec {
+    ServiceSpec {
+        kind: spec.type_.clone().unwrap_or_default(),
+        external_name: spec.external_name.clone(),
+        cluster_ips: spec.cluster_ips.clone().unwrap_or_default(),
+        selector: spec.selector.clone().unwrap_or_default(),
+        ports: spec.ports.iter().flatten().map(convert_port).collect(),
     }
+}
 
-    pub(crate) fn has_ordinary_pods(&self) -> bool {
-        self.backends.iter().any(|backend| backend.ordinary)
-    }
-
-    fn backend_of(&self, pod: &PodInfo) -> ServiceBackend {
-        let tcp = self.ports.iter().filter(|port| port.protocol.as_deref().is_none_or(|name| name == "TCP"));
-        let ports = tcp.filter_map(|port| Some((port.port.to_string(), i32::from(target(pod, port)?))));
-        ServiceBackend {
-            workload: names::workload_id(&pod.service_account),
-            ports: ports.collect(),
-            ordinary: !pod.is_nova(),
-        }
-    }
+fn convert_port(port: &core::ServicePort) -> ServicePort {
+    let target_port = port.target_port.clone().map(|target| match target {
+        IntOrString::Int(number) => TargetPort::Number(number),
+        IntOrString::String(name) => TargetPort::Name(name),
+    });
+    ServicePort { name: port.name.clone(), port: port.port, protocol: port.protocol.clone(), target_port }
 }

@@ -8,10 +8,10 @@ use nova_daemon::report::{Diagnostic, DiagnosticCode, Report};
 use nova_kube_api::names::{self, PORTS_ANNOTATION};
 use nova_kube_api::policy::Policy;
 use nova_policy::rules::{self, ANY, Approved, Destination, Rule};
+use nova_policy::service::{self, Expansion};
 use nova_policy::spec::{DestinationSpec, PortRef, RuleSpec, RulesSpec, SourceSpec};
 use serde_json::Value;
 
-use super::service::{self, Expansion};
 use crate::credentials::RequiredServers;
 use crate::pods::{label_text, numbered_port_name};
 
@@ -176,7 +176,8 @@ pub(super) fn unreadable<'a>(files: impl IntoIterator<Item = &'a str>) -> Report
 /// Returns the rules file of a Policy, with placeholders for its Services.
 fn standalone_file(policy: &Policy) -> Result<Translated, String> {
     let mut notes = Notes::default();
-    let file = rules_file(policy, &service::expand_placeholder, MAX_EXPANDED_LEN, &mut notes)?;
+    let expand = |rule| service::expand_placeholder(rule).map_err(|error| error.to_string());
+    let file = rules_file(policy, &expand, MAX_EXPANDED_LEN, &mut notes)?;
     if notes.warnings.is_empty() { Ok(file) } else { Err(notes.warnings.join(". ")) }
 }
 

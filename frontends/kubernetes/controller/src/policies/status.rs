@@ -31,7 +31,7 @@ const AUDIT_WARNING: &str = "the namespace is in audit mode, so calls without a 
 pub(crate) struct Warnings {
     /// By the file name of the Policy.
     by_policy: BTreeMap<String, Vec<String>>,
-    /// The rules that a ceiling forbids entirely, likewise.
+    /// The rules that a ceiling forbids entirely, likewise. Each has one message.
     forbidden: BTreeMap<String, Vec<String>>,
     for_all: Option<String>,
 }
@@ -108,7 +108,8 @@ impl Warnings {
 
     fn add_ceilings(&mut self, rule: &Rule, callee_ports: &[u16], settings: &TenantSettings) {
         for ceiling in &settings.ceilings {
-            let (messages, effect) = match excess(rule, callee_ports, ceiling) {
+            let excess = excess(rule, callee_ports, ceiling);
+            let (messages, effect) = match excess {
                 Excess::None => continue,
                 Excess::Some => (&mut self.by_policy, "some of its destinations"),
                 Excess::All => (&mut self.forbidden, "its destination, so it grants nothing"),
@@ -118,6 +119,10 @@ impl Warnings {
                 "rule {}: PolicyCeiling {} forbids {effect}; change the rule, or ask a cluster administrator",
                 rule.entry.id, ceiling.name
             ));
+
+            if matches!(excess, Excess::All) {
+                return;
+            }
         }
     }
 }
@@ -156,7 +161,7 @@ pub(crate) fn policy_update(
         message: ready.message.clone(),
         observed_generation: policy.metadata.generation.unwrap_or_default(),
         conditions: vec![ready.clone()],
-        rules_in_force: findings.rules_in_force,
+        rules_in_force: findings.rules_in_force - i64::try_from(forbidden.len()).unwrap_or_default(),
         errors: findings.errors.iter().take(MAX_MESSAGES).map(|text| shorten(text)).collect(),
         warnings,
         held: held_changes(&findings.held),

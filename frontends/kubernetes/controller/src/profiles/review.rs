@@ -1,6 +1,6 @@
 //! Validates a SyscallProfile, holds it if it needs approval, and signs it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kube::ResourceExt;
@@ -9,8 +9,8 @@ use nova_kube_api::approval::{Approval, SignedChange};
 use nova_kube_api::names::workload_id;
 use nova_kube_api::syscall_profile::{SyscallProfile, SyscallProfileStatus};
 use nova_policy::renewal::next_serial;
-use nova_policy::review::{self, BundleSigner, Held, Risk, RiskKind};
-use nova_profile::{Change, Profile};
+use nova_policy::review::{self, ApprovalError, BundleSigner, Held, Risk, RiskKind};
+use nova_profile::{Change, Profile, Role};
 use serde_json::{Value, json};
 
 use crate::keys::Keys;
@@ -28,6 +28,8 @@ pub(crate) struct Reviewer<'a> {
     pub(crate) keys: &'a Keys,
     /// `None` turns approvals off.
     pub(crate) approvers: Option<&'a VerifyKeys>,
+    /// The keys that approve risks. Those of `approvers` approve all other additions.
+    pub(crate) security_approvers: &'a VerifyKeys,
     pub(crate) approvals: &'a [&'a Arc<Approval>],
     pub(crate) now_ms: u64,
 }
@@ -38,6 +40,13 @@ pub(super) struct Review {
     /// The status, without conditions.
     pub(super) status: SyscallProfileStatus,
     pub(super) verdicts: Verdicts,
+}
+
+/// A change that is not in force.
+struct HeldChange {
+    change: Held,
+    /// The roles that have yet to approve it.
+    missing: BTreeSet<Role>,
 }
 
 impl Reviewer<'_> {
@@ -77,10 +86,8 @@ impl Reviewer<'_> {
         if live.as_ref() != Some(&next) {
             let signed = self.sign(&next)?;
             if let Some(held) = self.hold(object, live.as_ref(), &next, &mut review.verdicts) {
-                review.status.held = vec![json!(held)];
-                let added = held.risks.iter().map(|risk| risk.detail.as_str()).collect::<Vec<_>>().join("; ");
-                let message = format!("pass this status to `nova-policy approve --kubernetes` to allow: {added}");
-                return Ok(("Held", message));
+                review.status.held = vec![json!(held.change)];
+                return Ok(("Held", held.describe()));
             }
 
             review.status.signed = Some(signed);
@@ -96,9 +103,11 @@ impl Reviewer<'_> {
         live: Option<&Profile>,
         next: &Profile,
         verdicts: &mut Verdicts,
-    ) -> Option<Held> {
+    ) -> Option<HeldChange> {
         let approvers = self.approvers?;
         let held = describe_change(object, live, next)?;
+        let needed: BTreeSet<_> = nova_profile::compare(live, next).iter().filter_map(Change::role).collect();
+        let mut missing = needed.clone();
 
         let mut approvals = self.approvals.to_vec();
         approvals.sort_by_key(|approval| std::cmp::Reverse(approval.creation_timestamp()));
@@ -110,13 +119,33 @@ impl Reviewer<'_> {
         });
         for (uid, change) in changes.take(MAX_SIGNATURES) {
             let SignedChange { object, sha256, jws } = change.clone();
-            let signer = BundleSigner::Keys(&self.keys.verify_keys);
-            let verdict = held.check(&review::Approval { object, sha256, jws }, approvers, signer);
-            verdicts.insert(uid, verdict.map_err(|error| error.to_string()));
+            let approval = review::Approval { object, sha256, jws };
+            let verdict = match self.find_approver(&held, &approval, approvers) {
+                Ok((role, key_id)) if needed.contains(&role) => {
+                    missing.remove(&role);
+                    Ok(key_id)
+                }
+                Ok((_, key_id)) => Err(format!("key {key_id} cannot approve this change: {}", needed_keys(&needed))),
+                Err(error) => Err(error.to_string()),
+            };
+            verdicts.insert(uid, verdict);
         }
 
-        let is_approved = verdicts.values().any(Result::is_ok);
-        if is_approved { None } else { Some(held) }
+        (!missing.is_empty()).then_some(HeldChange { change: held, missing })
+    }
+
+    /// Returns the role and the key ID of the approver who has signed `held`.
+    fn find_approver(
+        &self,
+        held: &Held,
+        approval: &review::Approval,
+        owners: &VerifyKeys,
+    ) -> Result<(Role, String), ApprovalError> {
+        let signer = BundleSigner::Keys(&self.keys.verify_keys);
+        match held.check(approval, self.security_approvers, signer) {
+            Err(ApprovalError::Key(_)) => Ok((Role::Owner, held.check(approval, owners, signer)?)),
+            checked => Ok((Role::Security, checked?)),
+        }
     }
 
     /// Returns the signed file without its indentation, which would triple its size.
@@ -124,6 +153,21 @@ impl Reviewer<'_> {
         let signed = nova_profile::sign_without_approvals(profile, &self.keys.signing, &self.keys.key_id)
             .map_err(|error| error.to_string())?;
         Ok(signed.lines().map(str::trim_start).collect())
+    }
+}
+
+impl HeldChange {
+    fn describe(&self) -> String {
+        format!("{}; pass this status to `nova-policy approve --kubernetes`", needed_keys(&self.missing))
+    }
+}
+
+/// Names the chart values that list the keys of `roles`.
+fn needed_keys(roles: &BTreeSet<Role>) -> &'static str {
+    match (roles.contains(&Role::Owner), roles.contains(&Role::Security)) {
+        (true, true) => "it needs a key from approvers and one from securityApprovers",
+        (false, true) => "it needs a key from securityApprovers",
+        (_, false) => "it needs a key from approvers",
     }
 }
 

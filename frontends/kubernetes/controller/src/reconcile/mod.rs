@@ -17,6 +17,7 @@
 
 mod bundles;
 mod context;
+mod former;
 mod job;
 mod namespace;
 mod node;

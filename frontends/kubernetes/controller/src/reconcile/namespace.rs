@@ -289,7 +289,13 @@ impl NamespaceState {
 
         let mut writes = Vec::new();
         let approvals: Vec<_> = in_namespace(&cluster.approvals, &self.name).collect();
-        let reviewer = Reviewer { keys, approvers: settings.approvers.as_ref(), approvals: &approvals, now_ms };
+        let reviewer = Reviewer {
+            keys,
+            approvers: settings.approvers.as_ref(),
+            security_approvers: &settings.security_approvers,
+            approvals: &approvals,
+            now_ms,
+        };
         let verdicts = self.profiles.update(&cluster.profiles, &self.name, &reviewer, &unconfined, &mut writes);
         writes.extend(context.credentials.status_updates(&self.name));
 

@@ -12,6 +12,7 @@ use nova_policy::publish::PublishError;
 
 use super::bundles::{BundleSigner, SignedBundle};
 use super::context::Context;
+use super::former::former_workloads;
 use super::share::{MAX_SPEC_BYTES, Share, Shares, stored_size};
 use crate::cache::by_name;
 use crate::profiles::ProfileIndex;
@@ -96,6 +97,10 @@ impl NodeState {
             }
         };
         spec.rejected_pods = planner.rejected_pods(&self.eviction.namespaces);
+        if let Some(live) = live {
+            spec.former_workloads = former_workloads(&live.spec, &spec, now_ms / 1000);
+        }
+
         self.findings = planner.findings(&spec, &self.eviction.namespaces);
         self.signed = None;
 

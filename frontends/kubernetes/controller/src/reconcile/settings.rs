@@ -12,6 +12,8 @@ pub(crate) struct Settings {
     pub(crate) trust_domain: String,
     /// The keys that approve risky changes. `None` turns approvals off.
     pub(crate) approvers: Option<VerifyKeys>,
+    /// The keys that approve the risks of syscall profiles.
+    pub(crate) security_approvers: VerifyKeys,
     /// Whether SPIRE issues the SVIDs, and so can issue JWT-SVIDs.
     pub(crate) uses_spire: bool,
     pub(super) engine: EngineKind,
@@ -33,6 +35,14 @@ impl Settings {
 
         let table = Table::new(trust_domain, Vec::new());
         let common_data = Compiled::new(&rules, &table).node_data("");
-        Ok(Self { trust_domain: table.trust_domain, approvers, uses_spire: false, engine, external_cas, common_data })
+        Ok(Self {
+            trust_domain: table.trust_domain,
+            approvers,
+            security_approvers: VerifyKeys::default(),
+            uses_spire: false,
+            engine,
+            external_cas,
+            common_data,
+        })
     }
 }

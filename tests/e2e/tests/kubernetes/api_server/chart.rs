@@ -31,7 +31,7 @@ fn chart_fails_closed() -> anyhow::Result<()> {
     confines_agents(&cluster)?;
     grants_least_privilege(&cluster)?;
     components_have_expected_privileges(&cluster)?;
-    upgrade_keeps_certificate_and_applies_values(&cluster)?;
+    upgrade_applies_values(&cluster)?;
     adds_audit_collector(&cluster)
 }
 
@@ -55,6 +55,7 @@ fn refuses_bypasses(cluster: &Cluster) -> anyhow::Result<()> {
         (json!({"spec": {"hostIPC": true}}), "admission.allowHostIPC"),
         (json!({"spec": {"volumes": [{"name": "v", "hostPath": {"path": "/run"}}]}}), "admission.allowHostPath"),
         (json!({"spec": {"volumes": [{"name": "v", "nfs": {"server": "a", "path": "/"}}]}}), "network volume"),
+        (inline_volume("smb.csi.k8s.io"), "admission.inlineCSIDrivers"),
         (json!({"spec": {"containers": containers(json!({"privileged": true}))}}), "privileged container"),
         (json!({"spec": {"initContainers": containers(json!({"privileged": true}))}}), "privileged container"),
         (capability("NET_ADMIN"), "capabilities beyond"),
@@ -248,14 +249,18 @@ fn components_have_expected_privileges(cluster: &Cluster) -> anyhow::Result<()> 
     try_spec(template("deployment/nova-controller")?).map(drop)
 }
 
-fn upgrade_keeps_certificate_and_applies_values(cluster: &Cluster) -> anyhow::Result<()> {
-    let certificate = || anyhow::Ok(cluster.get(&format!("secret nova-webhook -n {NAMESPACE}"))?["data"].take());
-    let before = certificate()?;
-    cluster.install_chart(&format!("{VALUES},admission.allowHostPath=true"))?;
-    ensure!(certificate()? == before, "the upgrade replaced the webhook's certificate");
+fn upgrade_applies_values(cluster: &Cluster) -> anyhow::Result<()> {
+    refused(cluster.install_chart("--set securityApprovers.a={ES256,pem}"), "no effect without approvers")?;
+    refused(cluster.install_chart("--set approvers.a={ES256,pem},securityApprovers.b={ES256,pem}"), "is in both")?;
+
+    cluster
+        .install_chart(&format!("{VALUES},admission.allowHostPath=true,admission.inlineCSIDrivers={{listed.io}}"))?;
     cluster.kubectl("delete mutatingwebhookconfiguration nova")?;
     let with_host_path = pod(json!({"spec": {"volumes": [{"name": "v", "hostPath": {"path": "/run"}}]}}));
-    wait_until("hostPath is allowed", || try_pod(cluster, &with_host_path))
+    wait_until("hostPath is allowed", || try_pod(cluster, &with_host_path))?;
+
+    try_pod(cluster, &pod(inline_volume("listed.io")))?;
+    refused(try_pod(cluster, &pod(inline_volume("other.io"))), "driver other.io could bypass")
 }
 
 fn adds_audit_collector(cluster: &Cluster) -> anyhow::Result<()> {
@@ -293,6 +298,10 @@ fn adds_audit_collector(cluster: &Cluster) -> anyhow::Result<()> {
     }
 
     Ok(())
+}
+
+fn inline_volume(driver: &str) -> Value {
+    json!({"spec": {"volumes": [{"name": "v", "csi": {"driver": driver}}]}})
 }
 
 /// Returns a valid nova pod with `change` merged into it.

@@ -65,6 +65,11 @@ fn publishes_pods(f: &Fixture) -> anyhow::Result<()> {
     wait_until("the Node is labelled and the finished pod is dropped", || {
         ensure!(f.read(&format!("/api/v1/nodes/{NODE}"))?["metadata"]["labels"]["nova.io/ready"] == "true");
         ensure!(names()?.0 == "api teller web");
+
+        let spec = f.node_config()?["spec"].take();
+        let web = spec["pods"].as_object().and_then(|pods| pods.values().find(|pod| pod["name"] == "web"));
+        ensure!(web.is_some_and(|web| web["endpoint"]["terminating"] == true), "{web:?}");
+        ensure!(spec["formerWorkloads"]["shop/job"].is_u64(), "{}", spec["formerWorkloads"]);
         Ok(())
     })
 }
@@ -195,17 +200,22 @@ fn survives_failover(f: &Fixture) -> anyhow::Result<()> {
 impl Fixture {
     fn install(&self) -> anyhow::Result<()> {
         let mut approvers = VerifyKeys::default();
-        for name in ["approver", "untrusted"] {
+        let mut security = VerifyKeys::default();
+        for name in ["approver", "security", "untrusted"] {
             let pair = KeyPair::es256()?;
             let path = self.cluster.path(&format!("/run/{name}.key"));
             fs::write(&path, pair.private_pem.as_bytes())?;
             fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
-            if name == "approver" {
-                approvers.insert(name, pair.algorithm, pair.public_pem);
+            match name {
+                "approver" => approvers.insert(name, pair.algorithm, pair.public_pem),
+                "security" => security.insert(name, pair.algorithm, pair.public_pem),
+                _ => {}
             }
         }
 
-        fs::write(self.cluster.path("/run/values.json"), format!(r#"{{"approvers": {}}}"#, approvers.to_json()))?;
+        let values =
+            format!(r#"{{"approvers": {}, "securityApprovers": {}}}"#, approvers.to_json(), security.to_json());
+        fs::write(self.cluster.path("/run/values.json"), values)?;
         self.cluster.install_chart("--set runc.enabled=true --values /run/values.json")?;
         // The controller must also cope with objects that were stored without validation.
         self.cluster.kubectl("delete validatingwebhookconfiguration nova-resources")?;

@@ -72,6 +72,11 @@ fn audit_mode_needs_admin(cluster: &Cluster) -> anyhow::Result<()> {
         refused(cluster.kubectl_input(&replace, &existing.to_string()), NEEDS_ADMIN).context(subresource)?;
     }
 
+    let record = "label namespace default --dry-run=server nova.io/record-syscalls";
+    refused(cluster.kubectl(&format!("{record}=true --as=owner")), "requires permission")?;
+    refused(cluster.kubectl(&format!("{record}=yes")), "the only value")?;
+    cluster.kubectl(&format!("{record}=true"))?;
+
     cluster.kubectl("label namespace default nova.io/mode=audit")?;
     cluster.kubectl("label namespace default team=a --as=owner").map(drop)
 }

@@ -4,6 +4,7 @@ mod chart;
 mod controller;
 mod endpoint_policies;
 mod enrolment;
+mod gitops;
 mod placement;
 mod secrets;
 mod strict;

@@ -1,7 +1,7 @@
 //! A controller that is pinned to `node-2`, and a hostile `node-1`.
 
 use anyhow::{Context, ensure};
-use nova_e2e::kubernetes::{CHART, Cluster, NAMESPACE, NODES, wait_until};
+use nova_e2e::kubernetes::{Cluster, NAMESPACE, NODES, wait_until};
 use nova_e2e::lab::artifacts::Artifacts;
 use serde_json::{Value, json};
 
@@ -150,10 +150,10 @@ fn add_pod(cluster: &Cluster, namespace: &str, name: &str, mut spec: Value) -> a
     cluster.request("POST", &format!("/api/v1/namespaces/{namespace}/pods"), Some(&pod)).map(drop)
 }
 
-/// Returns the chart's objects, including hooks, for the release's values.
+/// Returns the release's objects, including hooks.
 fn render(cluster: &Cluster) -> anyhow::Result<Vec<Value>> {
     let script = format!(
-        "helm get values nova -n {NAMESPACE} --output=yaml | helm template nova '{CHART}' -n {NAMESPACE} --values=- |
+        "{{ helm get manifest nova -n {NAMESPACE}; helm get hooks nova -n {NAMESPACE}; }} |
          kubectl create --dry-run=client --validate=false --output=json --filename=-"
     );
     let objects = cluster.on("control", &script)?;

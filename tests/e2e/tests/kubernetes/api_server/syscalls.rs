@@ -9,10 +9,11 @@ use serde_json::{Value, json};
 const PROFILES: &str = "/apis/nova.io/v1alpha1/namespaces/jail/syscallprofiles";
 const IMAGE: &str = "sha256:1111111111111111111111111111111111111111111111111111111111111111";
 
-/// Needs a running controller, the Node `node-1`, and the keys `/run/approver.key` and `/run/untrusted.key`.
+/// Needs a running controller, the Node `node-1`, and the keys `approver`, `security` and `untrusted` in `/run`.
 pub(super) fn review_profiles(cluster: &Cluster, stage: &Artifacts) -> anyhow::Result<()> {
     let approve = |key: &str| {
-        let approve = format!("approve --held - --key /run/{key}.key --key-id approver --kubernetes -o -");
+        let id = if key == "untrusted" { "approver" } else { key };
+        let approve = format!("approve --held - --key /run/{key}.key --key-id {id} --kubernetes -o -");
         let status = "kubectl get syscallprofile app -n jail -o jsonpath='{.status}'";
         let program = stage.bins.join("nova-policy");
         cluster.on("control", &format!("{status} | {} {approve} | kubectl create -n jail -f -", program.display()))
@@ -49,6 +50,20 @@ pub(super) fn review_profiles(cluster: &Cluster, stage: &Artifacts) -> anyhow::R
     ensure!(wait_published(cluster, &[], "")? > first, "a narrowing needs no approval, and has a higher serial");
     put(cluster, None, &["read"], json!({}))?;
     wait_status(cluster, "app", "Held", "read").context("an approval works only once")?;
+
+    for (first, second, missing) in
+        [("approver", "security", "securityApprovers;"), ("security", "approver", "approvers;")]
+    {
+        put(cluster, None, &["read", "chroot"], json!({}))?;
+        wait_status(cluster, "app", "Held", "and one from securityApprovers")?;
+        approve(first)?;
+        wait_status(cluster, "app", "Held", &format!("needs a key from {missing}"))?;
+        approve(second)?;
+        wait_published(cluster, &["read", "chroot"], "")?;
+
+        put(cluster, None, &[], json!({}))?;
+        wait_published(cluster, &[], "")?;
+    }
 
     for (patch, message) in [
         (r#"--subresource=status -p {"status":{"signed":"old"}}"#, "only nova's controller"),
@@ -96,7 +111,7 @@ fn wait_status(cluster: &Cluster, name: &str, state: &str, text: &str) -> anyhow
     wait_until(&format!("SyscallProfile {name} is {state} with {text:?}"), || {
         let profile = cluster.request("GET", &format!("{PROFILES}/{name}"), None)?;
         let status = &profile["status"];
-        let message = profile["status"]["message"].as_str().unwrap_or_default();
+        let message = format!("{} {}", status["message"], status["held"]);
         ensure!(status["observedGeneration"] == profile["metadata"]["generation"], "{status}");
         ensure!(status["state"] == state && message.contains(text), "{status}");
         ensure!((status["conditions"][0]["status"] == "True") == (state == "Active"), "{status}");

@@ -322,6 +322,9 @@ impl PodActor {
         let Some(instance) = &mut self.instance else { return };
         let changed = instance.placement != desired.placement;
         instance.placement = desired.placement.clone();
+        if changed && let Some(syscalls) = &self.node.syscalls {
+            syscalls.update_recorded_images(&instance.placement);
+        }
 
         let uid = instance.placement.pod_uid().to_owned();
         let generation = instance.generation;

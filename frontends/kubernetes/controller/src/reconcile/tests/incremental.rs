@@ -46,7 +46,7 @@ struct Key {
     name: &'static str,
 }
 
-/// A NodeConfig without its serials and signatures.
+/// A NodeConfig without its serials, signatures and history.
 #[derive(Debug, PartialEq)]
 struct Published {
     bundles: BTreeMap<String, BundleContents>,
@@ -138,6 +138,7 @@ impl Published {
         let mut archives = std::mem::take(&mut spec.dedicated_bundles);
         archives.insert("shared".to_owned(), spec.bundle.take().unwrap());
         spec.signing = SigningRecord::default();
+        spec.former_workloads.clear();
         spec.dedicated_signing.clear();
 
         let mut bundles = BTreeMap::new();

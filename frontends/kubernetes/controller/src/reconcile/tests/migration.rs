@@ -174,6 +174,7 @@ fn ceiling_limits_existing_policy() {
 
         assert_eq!(egress(&mut world, "shop/web", "10.0.0.1", 10250), reason);
         assert_eq!(world.statuses["shop/p"]["state"], state);
+        assert_eq!(world.statuses["shop/p"]["rulesInForce"], i32::from(state == "Active"));
     }
     assert!(world.statuses["shop/p"]["message"].as_str().unwrap().contains("PolicyCeiling nodes forbids"));
 }
