@@ -20,6 +20,7 @@ mod observe;
 mod output;
 mod port_forward;
 mod profile;
+mod profile_review;
 mod progress;
 mod ps;
 mod repo;
@@ -188,6 +189,7 @@ fn execute(command: Command) -> anyhow::Result<ExitCode> {
         Command::Why(args) if args.cluster.is_selected() => observe::why_in_cluster(&args)?,
         Command::Allow(args) if args.cluster.is_selected() => observe::allow_in_cluster(&args)?,
         Command::Suggest(args) if args.is_for_cluster() => observe::suggest_in_cluster(&args)?,
+        Command::Profile(profile::ProfileCommand::Propose(args)) => observe::propose_profile(&args)?,
         Command::Completions { shell } => manual::print_completions(shell)?,
         Command::Man { dir } => manual::write_pages(&dir)?,
         Command::Unpack { job } => return image::unpack(&job),

@@ -145,8 +145,8 @@ impl<'a> ClusterLog<'a> {
 
         let config = self.args.kubectl.run(&["get", "nodeconfigs.nova.io", "--output=json", node])?;
         ensure!(
-            runs_workload(&serde_json::from_str(&config)?, event),
-            "node {node} reported {} but does not run its workload, so it may be forged: repeat the call",
+            has_run_workload(&serde_json::from_str(&config)?, event),
+            "node {node} reported {} but has not run its workload, so it may be forged: repeat the call",
             event.id()
         );
         Ok(())
@@ -210,8 +210,13 @@ pub(super) fn reporter<'a>(records: &'a HashSet<NodeRecord>, event: &Event) -> a
     Ok(&source.node)
 }
 
-/// Returns whether a NodeConfig has a pod of the workload that recorded `event`.
-pub(super) fn runs_workload(config: &Value, event: &Event) -> bool {
+/// Returns whether the node of a NodeConfig runs the workload that recorded `event`, or has done so recently.
+pub(super) fn has_run_workload(config: &Value, event: &Event) -> bool {
+    let key = format!("{}/{}", event.tenant(), event.workload());
+    if config["spec"]["formerWorkloads"].get(&key).is_some() {
+        return true;
+    }
+
     let pods = config["spec"]["pods"].as_object().into_iter().flatten();
     let mut endpoints = pods.map(|(_, pod)| &pod["endpoint"]);
     endpoints.any(|own| own["tenant"] == event.tenant() && own["workload_id"] == event.workload())

@@ -69,7 +69,7 @@ pub(super) struct Manifest {
 /// # Errors
 /// Explains why no rule would help, or why none is proposed.
 pub(super) fn propose(event: &Event, logs: &[LogReader], only: Option<&Restriction<'_>>) -> anyhow::Result<Manifest> {
-    ensure!(!event.is_syscall(), "it is a system call; add it to the container's SyscallProfile");
+    ensure!(!event.is_syscall(), "it is a system call; `nova profile propose` adds it to the SyscallProfile");
     let input = event.input()?.context("it was rejected before any rule applied")?;
     let ProposedRule { rule, warnings } = propose_rule(event, &input, logs, only)?;
     if only.is_none() {

@@ -372,7 +372,7 @@ fn rejects_decision_of_another_node() {
     assert!(cluster::reporter(&records, &forged).is_err());
 
     let config = json!({"spec": {"pods": {"uid": {"endpoint": {"tenant": "shop", "workload_id": "web"}}}}});
-    assert!(cluster::runs_workload(&config, &genuine));
-    assert!(!cluster::runs_workload(&config, &forged));
-    assert!(!cluster::runs_workload(&config, &decision("bank", "web")));
+    assert!(cluster::has_run_workload(&config, &genuine));
+    assert!(!cluster::has_run_workload(&config, &forged));
+    assert!(!cluster::has_run_workload(&config, &decision("bank", "web")));
 }

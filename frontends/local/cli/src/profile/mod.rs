@@ -1,7 +1,6 @@
 //! `nova profile`: turns the recordings of `nova run --record` into syscall profiles, which belong to an image ID.
 
 use std::collections::BTreeSet;
-use std::fmt::Write as _;
 
 use anyhow::{Context, ensure};
 use nova_local::home::Home;
@@ -10,11 +9,13 @@ use nova_local::profile::{image_name, image_of, short_id};
 use nova_local::records;
 use nova_local::shares::SharedPaths;
 use nova_local_api::{ApproveProfile, EndRecordings, RemoveProfile, RemoveRecordings, Workload};
-use nova_profile::{Change, ChangeKind, Profile, compare};
+use nova_profile::Profile;
 use nova_proto::ids::ImageDigest;
 use nova_registry::PullPolicy;
 use serde::Serialize;
 
+use crate::observe::{ProposeArgs, propose_profile};
+use crate::profile_review::{additions, describe, section};
 use crate::{node, output};
 
 #[derive(clap::Subcommand)]
@@ -28,6 +29,8 @@ pub(crate) enum ProfileCommand {
         #[arg(short, long)]
         yes: bool,
     },
+    /// Print a SyscallProfile from a cluster's recordings or denials
+    Propose(ProposeArgs),
     /// List images that have a profile or a recording
     Ls {
         /// Print the list as JSON
@@ -68,6 +71,7 @@ struct Listing {
 pub(crate) fn run(home: &Home, command: &ProfileCommand) -> anyhow::Result<()> {
     match command {
         ProfileCommand::Approve { target, yes } => approve(home, target, *yes),
+        ProfileCommand::Propose(args) => propose_profile(args),
         ProfileCommand::Ls { json } => list(home, *json),
         ProfileCommand::Show { target, json } => show(home, target, *json),
         ProfileCommand::Rm { target, recordings } => remove(home, target, *recordings),
@@ -251,50 +255,4 @@ fn of_image<'a>(recordings: &'a [Recording], image: &ImageDigest) -> Vec<&'a Rec
 
 fn users(home: &Home, image: &ImageDigest) -> anyhow::Result<Vec<Workload>> {
     Ok(records::list(home)?.into_iter().filter(|it| it.has_image(image)).collect())
-}
-
-fn additions(active: Option<&Profile>, next: &Profile) -> Vec<Change> {
-    compare(active, next).into_iter().filter(|change| change.added).collect()
-}
-
-/// Summarizes permissions for review, leaving out hashes and syscall arguments unless they are a risk.
-fn describe(changes: &[Change]) -> String {
-    let names = |kind| changes.iter().filter(|change| change.kind == kind).map(short_name).collect::<BTreeSet<_>>();
-    let (basic, mut calls): (Vec<_>, Vec<_>) =
-        names(ChangeKind::Call).into_iter().partition(|call| nova_profile::is_baseline(call));
-    if !basic.is_empty() {
-        calls.push(format!("{} basic ones", basic.len()));
-    }
-
-    let programs = names(ChangeKind::Program);
-    let paths = names(ChangeKind::Execute).difference(&programs).cloned().collect();
-    let mut text = String::new();
-    for (title, items) in
-        [("Programs", Vec::from_iter(programs)), ("Loaders and directories", paths), ("Syscalls", calls)]
-    {
-        if !items.is_empty() {
-            let _ = writeln!(text, "  {title}: {}", items.join(", "));
-        }
-    }
-
-    text + &section("Risks", changes.iter().filter(|change| !change.risk.is_empty()).map(describe_risk))
-}
-
-fn describe_risk(change: &Change) -> String {
-    let subject = if change.kind == ChangeKind::Call { change.description.clone() } else { short_name(change) };
-    format!("{subject}: {}", change.risk)
-}
-
-/// Names a permission without its hash or syscall arguments.
-fn short_name(change: &Change) -> String {
-    match change.kind {
-        ChangeKind::Call => change.description.split('(').next().unwrap_or_default().to_owned(),
-        ChangeKind::Program => output::escape(change.description.rsplit_once(' ').unwrap_or_default().0),
-        ChangeKind::Execute => output::escape(&change.description),
-    }
-}
-
-fn section(title: &str, lines: impl Iterator<Item = String>) -> String {
-    let lines: String = lines.map(|line| format!("  {}\n", output::escape(&line))).collect();
-    if lines.is_empty() { lines } else { format!("{title}:\n{lines}") }
 }

@@ -8,8 +8,10 @@ use nova_engine::input::Input;
 use serde_json::json;
 
 use super::paths;
+use super::record_log::RecordLog;
 use super::report::Report;
 use crate::observe::event::Event;
+use crate::observe::manifest::Ends;
 use crate::observe::{mcp, proposal};
 
 /// Name of the suggested Policy.
@@ -36,26 +38,16 @@ pub(super) struct Call {
 /// The distinct calls of a log.
 #[derive(Default)]
 pub(super) struct CallLog {
-    /// The first second of interest, as `YYYY-MM-DDTHH:MM:SS` in UTC, or empty.
-    start: String,
     by_workload: BTreeMap<String, BTreeMap<String, Call>>,
     gaps: BTreeSet<String>,
     /// The number of unusable records, by cause.
     skipped: BTreeMap<&'static str, u64>,
 }
 
-impl CallLog {
-    /// Creates a log that starts at an RFC 3339 time in UTC.
-    pub(super) fn since(time: &str) -> Self {
-        Self { start: format!("{time:.19}"), ..Self::default() }
-    }
+impl RecordLog for CallLog {
+    const AGENT_OPTION: &'static str = "--complete";
 
-    pub(super) fn is_before_start(&self, event: &Event) -> bool {
-        !event.time().is_empty() && event.time() < self.start.as_str()
-    }
-
-    /// Parses a line, or counts it as damaged.
-    pub(super) fn parse(&mut self, line: &str) -> Option<Event> {
+    fn parse(&mut self, line: &str) -> Option<Event> {
         let event = Event::from_line(line);
         if event.is_none() {
             self.skip(DAMAGED, 1);
@@ -63,8 +55,7 @@ impl CallLog {
         event
     }
 
-    /// Adds a record. The order does not matter.
-    pub(super) fn add(&mut self, event: Event) {
+    fn add(&mut self, event: Event) {
         if event.is_syscall() {
             return;
         }
@@ -87,8 +78,17 @@ impl CallLog {
         }
     }
 
-    pub(super) fn add_gap(&mut self, description: String) {
-        self.gaps.insert(description);
+    fn gaps(&mut self) -> &mut BTreeSet<String> {
+        &mut self.gaps
+    }
+}
+
+impl CallLog {
+    /// Returns the namespaces of the Services that were called.
+    pub(super) fn service_namespaces(&self) -> BTreeSet<&str> {
+        let calls = self.by_workload.values().flat_map(BTreeMap::values);
+        let services = calls.filter_map(|call| Ends::of(&call.event, &call.input).service);
+        services.map(|service| service.namespace).collect()
     }
 
     /// Returns the calls, and a report of the gaps.

@@ -3,6 +3,7 @@
 //! ```text
 //! fetch --> calls --> rollout --> policy <--> replay      in a cluster
 //!           calls --> flags                               on the local node
+//! fetch --> profile                                       `nova profile propose`
 //! ```
 //!
 //! Each rule starts as the exact one that `nova allow` proposes. Only [`paths`] adds wildcards. A call counts as covered
@@ -13,9 +14,12 @@ mod fetch;
 mod flags;
 mod paths;
 mod policy;
+mod profile;
+mod record_log;
 mod replay;
 mod report;
 mod rollout;
+mod services;
 #[cfg(test)]
 mod tests;
 
@@ -32,6 +36,8 @@ use serde_json::json;
 
 use self::calls::CallLog;
 use self::flags::Suggestion;
+pub(crate) use self::profile::{ProposeArgs, propose_profile};
+use self::record_log::RecordLog;
 use super::cluster::NOVA_NAMESPACE;
 use super::event::Event;
 use super::log;
@@ -64,9 +70,12 @@ impl SuggestArgs {
 pub(crate) fn suggest_in_cluster(args: &SuggestArgs) -> anyhow::Result<()> {
     let namespace = fetch::namespace(&args.kubectl)?;
     let earlier = fetch::earlier_rules(&args.kubectl, &namespace.name)?;
-    let log = fetch::calls(&args.kubectl, &namespace.name, &args.nova_namespace)?;
 
-    let suggestion = policy::suggest(&namespace, earlier, log)?;
+    let mut log = CallLog::default();
+    fetch::records(&args.kubectl, &namespace.name, &args.nova_namespace, &mut log)?;
+    let services = fetch::other_services(&args.kubectl, &namespace.name, &log)?;
+
+    let suggestion = policy::suggest(&namespace, services, earlier, log)?;
     if args.json {
         return report::print_json(&suggestion.to_json());
     }

@@ -14,6 +14,7 @@ use super::paths;
 use super::replay::Topology;
 use super::report::{Report, comment};
 use super::rollout::Namespace;
+use super::services::Services;
 use crate::observe::manifest::{self, ProposedRule};
 use crate::rules::yaml;
 
@@ -55,10 +56,20 @@ struct PathUse {
 }
 
 /// Returns the `earlier` rules, followed by rules for the calls that they do not allow.
-pub(super) fn suggest(namespace: &Namespace, earlier: Vec<RuleSpec>, log: CallLog) -> anyhow::Result<Suggestion> {
+pub(super) fn suggest(
+    namespace: &Namespace,
+    mut services: Services,
+    earlier: Vec<RuleSpec>,
+    log: CallLog,
+) -> anyhow::Result<Suggestion> {
     let (calls, mut report) = log.finish();
-    let calls = namespace.lasting_calls(calls, &mut report);
-    let topology = Topology::new(&namespace.name, &calls);
+    services.add_namespace(&namespace.name, &namespace.services, &namespace.pods)?;
+    for other in services.add_unlisted(&calls) {
+        report.notes.insert(format!("the Services of {other} were not read, so the rules for them are unchecked"));
+    }
+
+    let calls = namespace.lasting_calls(calls, &services, &mut report);
+    let topology = Topology::new(&namespace.name, &services, &calls);
     if !earlier.is_empty() {
         report.notes.insert(format!("the first {} rules are those of the Policy in the cluster", earlier.len()));
     }

@@ -5,10 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::{Context, ensure};
 use nova_engine::input::{Input, LOCAL_CA};
 use nova_model::DEV_TRUST_DOMAIN;
+use nova_policy::spec::DestinationSpec;
 use serde_json::{Value, json};
 
 use super::calls::{Call, LIFTS_LIMITS};
 use super::report::Report;
+use super::services::{Services, is_finished, is_nova};
 use crate::kubectl::text;
 use crate::observe::manifest::{Ends, stable_labels};
 
@@ -21,7 +23,7 @@ pub(super) struct Namespace {
 
 impl Namespace {
     /// Returns the calls that need a rule, in the form in which they will recur. The others are added to `report`.
-    pub(super) fn lasting_calls(&self, calls: Vec<Call>, report: &mut Report) -> Vec<Call> {
+    pub(super) fn lasting_calls(&self, calls: Vec<Call>, services: &Services, report: &mut Report) -> Vec<Call> {
         if self.pods.iter().any(|pod| is_ordinary(pod) && is_terminating(pod)) {
             let note = "ordinary pods are still terminating, and get no rules; keep audit mode until they are gone";
             report.notes.insert(note.to_owned());
@@ -30,7 +32,7 @@ impl Namespace {
         let pod_addresses = self.pod_addresses(&calls);
         let mut current = Vec::new();
         for mut call in calls {
-            if self.is_through_manual_service(&call) {
+            if has_misleading_service(&call, services) {
                 call.event.forget_service();
             }
 
@@ -41,8 +43,9 @@ impl Namespace {
         }
 
         let inspected: BTreeSet<_> = current.iter().filter(|call| call.is_request()).map(pair).collect();
-        let is_superseded =
-            |call: &mut Call| !call.is_request() && inspected.contains(&pair(call)) && !self.stays_opaque(call);
+        let is_superseded = |call: &mut Call| {
+            !call.is_request() && is_inspected(call, &inspected, services) && !self.stays_opaque(call)
+        };
         for call in current.extract_if(.., is_superseded) {
             let has_moved = self.servers(&call).is_some();
             if call.is_tunnel() && !call.had_rule() && !has_moved {
@@ -115,16 +118,6 @@ impl Namespace {
         serde_json::from_value(fields)
     }
 
-    /// Returns whether a call reached a nova pod through a Service without a selector, which a rule cannot follow.
-    fn is_through_manual_service(&self, call: &Call) -> bool {
-        let ends = Ends::of(&call.event, &call.input);
-        let to = ends.destination(&call.input).filter(|to| to.namespace.is_none() && call.is_to_workload());
-        let Some(name) = to.and_then(|to| to.service) else { return false };
-
-        let service = self.services.iter().find(|service| text(service, "/metadata/name") == name);
-        service.is_some_and(|service| service["spec"]["selector"].is_null())
-    }
-
     /// Returns whether rules for only the requests to its destination would break a connection.
     fn stays_opaque(&self, call: &Call) -> bool {
         if !call.is_tunnel() {
@@ -154,10 +147,31 @@ impl Namespace {
     }
 }
 
+/// Returns whether a call reached a nova pod through a Service, but a rule for that Service would not allow it. The
+/// Service may have no selector or no pods, or may have changed.
+fn has_misleading_service(call: &Call, services: &Services) -> bool {
+    let Ends { service: Some(_), callee: Some(callee), .. } = Ends::of(&call.event, &call.input) else { return false };
+    !services.targets(call).contains(&callee.destination(call.event.tenant()))
+}
+
+/// Returns whether the destination of a call is among the `inspected` pairs, as itself or as all of its workloads.
+fn is_inspected(call: &Call, inspected: &BTreeSet<String>, services: &Services) -> bool {
+    if inspected.contains(&pair(call)) {
+        return true;
+    }
+
+    let targets = services.targets(call);
+    !targets.is_empty() && targets.into_iter().all(|to| inspected.contains(&pair_with(call, Some(to))))
+}
+
 /// Identifies the caller and the destination of a call, as a rule names them.
-fn pair(Call { event, input, .. }: &Call) -> String {
+fn pair(call: &Call) -> String {
+    pair_with(call, Ends::of(&call.event, &call.input).destination(&call.input))
+}
+
+fn pair_with(Call { event, input, .. }: &Call, to: Option<DestinationSpec>) -> String {
     let ends = Ends::of(event, input);
-    let to = match ends.destination(input) {
+    let to = match to {
         Some(to) => json!(to),
         None => json!([input.dest_host(), input.dest_port()]),
     };
@@ -168,13 +182,9 @@ fn has_labels(pod: &Value, labels: &BTreeMap<String, String>) -> bool {
     labels.iter().all(|(key, value)| pod["metadata"]["labels"][key] == *value)
 }
 
-fn is_nova(pod: &Value) -> bool {
-    matches!(text(pod, "/spec/runtimeClassName"), "nova" | "nova-runc")
-}
-
 /// Returns whether a pod is outside nova and has not finished.
 fn is_ordinary(pod: &Value) -> bool {
-    !is_nova(pod) && !matches!(text(pod, "/status/phase"), "Succeeded" | "Failed")
+    !is_nova(pod) && !is_finished(pod)
 }
 
 fn is_terminating(pod: &Value) -> bool {

@@ -9,8 +9,11 @@ use proptest::sample::select;
 use serde_json::{Value, json};
 
 use super::calls::CallLog;
+use super::fetch::Scope;
+use super::record_log::RecordLog;
 use super::report::Report;
 use super::rollout::Namespace;
+use super::services::Services;
 use super::{fetch, flags, policy};
 use crate::observe::tests::{to_event, with};
 
@@ -71,6 +74,11 @@ fn pod(app: &str, class: Option<&str>) -> Value {
     json!({"metadata": {"labels": {"app": app}}, "spec": {"serviceAccountName": app, "runtimeClassName": class}})
 }
 
+fn service(name: &str, cluster_ip: Option<&str>, selector: Value, ports: Value) -> Value {
+    let spec = json!({"clusterIPs": [cluster_ip.unwrap_or("None")], "selector": selector, "ports": ports});
+    json!({"metadata": {"name": name}, "spec": spec})
+}
+
 fn log_of(records: &[Value]) -> CallLog {
     let mut log = CallLog::default();
     for record in records {
@@ -88,12 +96,14 @@ fn suggest_with(records: &[Value], ordinary_pods: &[Value], earlier: &[Value]) -
         name: "shop".into(),
         pods: [&[pod("web", Some("nova")), pod("api", Some("nova"))], ordinary_pods].concat(),
         services: vec![
-            json!({"metadata": {"name": "api"}, "spec": {"selector": {"app": "api"}}}),
-            json!({"metadata": {"name": "primary"}, "spec": {}}),
+            service("api", Some("10.96.0.5"), json!({"app": "api"}), json!([{"port": 80, "targetPort": 8080}])),
+            service("peers", None, json!({"app": "api"}), json!([{"port": 2380}])),
+            service("primary", Some("10.96.0.6"), json!({}), json!([{"port": 80, "targetPort": 8080}])),
+            service("idle", Some("10.96.0.7"), json!({"app": "idle"}), json!([{"port": 80, "targetPort": 8080}])),
         ],
     };
     let earlier = serde_json::from_value(json!(earlier)).unwrap();
-    let suggestion = policy::suggest(&namespace, earlier, log_of(records)).unwrap();
+    let suggestion = policy::suggest(&namespace, Services::default(), earlier, log_of(records)).unwrap();
 
     let yaml = suggestion.to_yaml().unwrap();
     let policy: Value = serde_saphyr::from_str(&yaml).unwrap();
@@ -132,9 +142,54 @@ fn groups_both_records_of_requests() {
 }
 
 #[test]
-fn names_workload_behind_manual_service() {
-    let printed = suggest(&[with(web_to_api("GET /a"), &json!({"dest_service": "shop/primary:80"}))]);
-    assert_eq!(printed.each("to"), json!([{"workload": "api", "port": 8080}]));
+fn names_workload_unless_service_leads_there() {
+    for service in ["shop/primary:80", "shop/idle:80", "shop/deleted:80", "shop/api:2380", "shop/peers:2380"] {
+        let printed = suggest(&[with(web_to_api("GET /a"), &json!({"dest_service": service}))]);
+        assert_eq!(printed.each("to"), json!([{"workload": "api", "port": 8080}]), "{service}");
+        assert_eq!(printed.report.covered, 1);
+    }
+}
+
+#[test]
+fn deleted_service_gets_no_rule() {
+    let printed = suggest(&[from_web("deleted.shop.svc", 80, ""), from_web("api.shop.svc", 81, "")]);
+    assert_eq!((printed.rules.len(), printed.report.not_covered.len()), (0, 2));
+    assert!(printed.yaml.contains("shop/api has no port"), "{}", printed.yaml);
+}
+
+#[test]
+fn dead_rule_covers_nothing() {
+    let dead = json!({"id": "old", "from": {"workload": "web"}, "to": {"service": "api", "port": 2380}});
+    let call = with(from_web("api.shop.nova", 2380, ""), &json!({"dest_service": "shop/api:2380"}));
+    assert_eq!(suggest_with(&[call], &[], &[dead]).rules[1]["to"], json!({"workload": "api", "port": 2380}));
+}
+
+#[test]
+fn requests_by_address_supersede_old_tunnel() {
+    let printed = suggest(&[from_web("peers.shop.svc", 2380, ""), from_web("api.shop.nova", 2380, "GET /a")]);
+    assert_eq!(printed.each("to"), json!([{"workload": "api", "port": 2380}]));
+    assert_eq!(printed.requests(), [("GET", "/a")]);
+}
+
+#[test]
+fn limits_gaps() {
+    let mut log = CallLog::default();
+    for number in 0..1000 {
+        let record = with(from_web("a.test", 443, ""), &json!({"workload": format!("w{number}")}));
+        fetch::add_line(&mut log, &Scope::new("shop", ""), &json!({}), &record.to_string());
+    }
+
+    assert_eq!(log.finish().1.incomplete.len(), 201);
+}
+
+#[test]
+fn reads_records_of_former_workload() {
+    let config = json!({"spec": {"formerWorkloads": {"shop/web": 1}}});
+    let mut log = CallLog::default();
+    fetch::add_line(&mut log, &Scope::new("shop", ""), &config, &from_web("a.test", 443, "").to_string());
+
+    let (calls, report) = log.finish();
+    assert!(calls.len() == 1 && report.incomplete.is_empty(), "{report:?}");
 }
 
 #[test]
@@ -153,9 +208,9 @@ fn omits_private_address() {
 #[test]
 fn ignores_earlier_namespace() {
     for (time, is_read) in [("2026-01-31T11:59:59.9Z", false), ("2026-01-31T12:00:00.1Z", true)] {
-        let mut log = CallLog::since("2026-01-31T12:00:00Z");
+        let mut log = CallLog::default();
         let record = with(web_to_api("GET /a"), &json!({"time": time}));
-        fetch::add_line(&mut log, "shop", &json!({}), &record.to_string());
+        fetch::add_line(&mut log, &Scope::new("shop", "2026-01-31T12:00:00Z"), &json!({}), &record.to_string());
 
         // The node runs no workload, so a record that is read leaves a gap.
         assert_eq!(!log.finish().1.incomplete.is_empty(), is_read);
@@ -294,10 +349,10 @@ fn reports_gaps_and_forgeries() {
         (with(denied(web_to_api(""), "bad_path"), &json!({"input": null, "input_hash": null})), "overlong"),
         (with(web_to_api(""), &json!({"input_hash": "2-0"})), "damaged"),
         (with(foreign.clone(), &json!({"workload": "web"})), "damaged"),
-        (foreign, "does not run api"),
+        (foreign, "has not run api"),
     ] {
         let mut log = CallLog::default();
-        fetch::add_line(&mut log, "shop", &config, &record.to_string());
+        fetch::add_line(&mut log, &Scope::new("shop", ""), &config, &record.to_string());
 
         let (calls, report) = log.finish();
         assert!(calls.is_empty() && report.lines()[1].contains(gap), "{report:?}");
