@@ -76,7 +76,7 @@ func (r replica) UnaryCall(ctx context.Context, request *testgrpc.SimpleRequest)
 	}
 }
 
-// run calls an http, grpc or tcp URL through the proxy until the process is killed.
+// run calls an http, grpc or tcp URL, through the proxy if there is one, until the process is killed.
 func (l load) run(dest target) error {
 	base, err := url.Parse(dest.url)
 	if err != nil {
@@ -115,7 +115,11 @@ func (l load) repeat(next caller) {
 }
 
 func httpCall(dest target) caller {
-	client := http.Client{Transport: &http.Transport{Proxy: http.ProxyURL(&url.URL{Scheme: "http", Host: dest.proxy})}}
+	transport := &http.Transport{}
+	if dest.proxy != "" {
+		transport.Proxy = http.ProxyURL(&url.URL{Scheme: "http", Host: dest.proxy})
+	}
+	client := http.Client{Transport: transport}
 	return func(ctx context.Context) (string, error) {
 		attempts := 0
 		ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{GetConn: func(string) { attempts++ }})
@@ -171,8 +175,12 @@ func tcpCall(proxy, authority string) caller {
 	}
 }
 
-// connect opens a CONNECT tunnel. It reads byte by byte, because the server may speak first.
+// connect opens a CONNECT tunnel, or a direct connection if proxy is empty. It reads byte by byte,
+// because the server may speak first.
 func connect(ctx context.Context, proxy, authority string) (net.Conn, error) {
+	if proxy == "" {
+		return new(net.Dialer).DialContext(ctx, "tcp", authority)
+	}
 	conn, err := new(net.Dialer).DialContext(ctx, "tcp", proxy)
 	if err != nil {
 		return nil, err

@@ -3,19 +3,24 @@
 //! See `docs/contributing/testing.md` for how to keep the cluster and to repeat single steps on it.
 
 mod agent;
+mod ceilings;
 mod chart;
 mod cli;
 mod clustered;
 mod connections;
 mod disruptions;
 mod engine;
+mod gitops;
 mod lifecycle;
 mod migration;
 mod outside;
+mod peers;
 mod placement;
 mod ports;
 mod probes;
+mod recording;
 mod release;
+mod rollout;
 mod sandboxes;
 mod secrets;
 mod services;
@@ -51,8 +56,11 @@ const STEPS: &[(&str, Step)] = &[
     ("uninstall-refusal", chart::uninstall_is_refused_while_in_use),
     ("shop-removal", shop::remove),
     ("migration", migration::move_namespace),
+    ("peers", peers::suggest_and_replace),
+    ("rollout", rollout::move_outside_clients),
     ("clustered", clustered::form_clusters),
     ("sandboxes", sandboxes::grant_per_pod),
+    ("ceilings", ceilings::refuse_bypasses),
     ("lifecycle", lifecycle::run),
     ("probes", probes::run),
     ("traps", chart::fails_closed),
@@ -65,6 +73,7 @@ const STEPS: &[(&str, Step)] = &[
     ("new-port", agent::add_port),
     ("dedicated", agent::isolate_dedicated_pods),
     ("syscalls", syscalls::enforce_profiles),
+    ("recording", recording::follow_guide),
     ("strict", strict::enforce_label),
     ("vsock-guard", vsock::guard_ordinary_pods),
     ("cli", cli::explain_and_allow),
@@ -77,6 +86,7 @@ const STEPS: &[(&str, Step)] = &[
     ("conform", agent::conform),
     ("failed-upgrade", agent::survive_failed_upgrade),
     ("uninstall", release::uninstall),
+    ("gitops", gitops::follow_guide),
     ("tutorial", tutorial::follow_page),
 ];
 
@@ -144,4 +154,17 @@ fn wait_rollout(cluster: &Cluster, namespace: &str, object: &str) -> anyhow::Res
 fn query(cluster: &Cluster, args: &str, path: &str) -> anyhow::Result<Vec<String>> {
     let output = cluster.kubectl(&format!("get {args} --output=jsonpath={{{path}}}"))?;
     Ok(output.split_whitespace().map(str::to_owned).collect())
+}
+
+/// Runs a shell script on the control plane, in `/run` and with this build's `nova` and `nova-policy`.
+fn run_script(cluster: &Cluster, script: &str) -> anyhow::Result<String> {
+    let bins = Artifacts::from_env()?.bins;
+    cluster.on("control", &format!("cd /run; PATH='{}':$PATH\n{script}", bins.display()))
+}
+
+/// Returns the shell blocks under a heading of a page, up to the next heading.
+fn shell_blocks<'a>(page: &'a str, heading: &str) -> Vec<&'a str> {
+    let section = page.split_once(&format!("# {heading}\n")).unwrap_or_default().1;
+    let section = section.split("\n##").next().unwrap_or_default();
+    section.split("```sh\n").skip(1).filter_map(|block| block.split("```").next()).collect()
 }

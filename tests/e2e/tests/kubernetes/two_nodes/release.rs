@@ -1,7 +1,7 @@
 //! Installs, upgrades, tests and uninstalls the Helm release.
 
 use anyhow::{Context, ensure};
-use nova_e2e::kubernetes::{Cluster, NAMESPACE, NODES, scripts_dir, wait_until};
+use nova_e2e::kubernetes::{Cluster, IMAGE, NAMESPACE, NODES, scripts_dir, wait_until};
 use nova_e2e::lab::artifacts::Artifacts;
 
 use super::sandboxes::HOST_SERVICE_VALUES;
@@ -133,15 +133,19 @@ pub(super) fn run_helm_test(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 pub(super) fn uninstall(cluster: &Cluster) -> anyhow::Result<()> {
-    let compare = format!("({NODE_STATE}) >/run/now; diff /run/before-install /run/now");
     for node in NODES {
-        let changes = cluster.on(node, &format!("{compare} || :"))?;
+        let changes = cluster.on(node, &format!("{} || :", compare_node_state()))?;
         for expected in ["/etc/containerd/config.toml", "/var/lib/nova", "/run/netns/nova", "> nova-supervisor"] {
             ensure!(changes.contains(expected), "the comparison misses {expected} on {node}: {changes}");
         }
     }
 
     cluster.helm(&format!("uninstall nova --namespace {NAMESPACE}"))?;
+    expect_clean_cluster(cluster)
+}
+
+/// Waits until the API server and the nodes are as they were before the installation.
+pub(super) fn expect_clean_cluster(cluster: &Cluster) -> anyhow::Result<()> {
     wait_until("the release's objects are gone", || {
         let objects = cluster.on("control", API_OBJECTS)?;
         ensure!(objects.lines().eq(REMAINING_OBJECTS), "{objects}");
@@ -149,7 +153,9 @@ pub(super) fn uninstall(cluster: &Cluster) -> anyhow::Result<()> {
     })?;
 
     for node in NODES {
-        wait_until(&format!("{node} is as it was before the installation"), || cluster.on(node, &compare))?;
+        wait_until(&format!("{node} is as it was before the installation"), || {
+            cluster.on(node, &compare_node_state())
+        })?;
     }
 
     // containerd must have loaded the restored configuration: it runs ordinary pods, and has no nova handler.
@@ -159,6 +165,11 @@ pub(super) fn uninstall(cluster: &Cluster) -> anyhow::Result<()> {
         Ok(())
     })?;
 
-    cluster.kubectl("rollout restart -n kube-system deployment/coredns")?;
-    wait_rollout(cluster, "kube-system", "deployment/coredns")
+    cluster.kubectl(&format!("run ordinary --image={IMAGE} --restart=Never --command -- true"))?;
+    cluster.kubectl("wait pod/ordinary --for=jsonpath={.status.phase}=Succeeded --timeout=2m")?;
+    cluster.kubectl("delete pod ordinary").map(drop)
+}
+
+fn compare_node_state() -> String {
+    format!("({NODE_STATE}) >/run/now; diff /run/before-install /run/now")
 }

@@ -205,7 +205,8 @@ pub(super) fn use_spire(cluster: &Cluster) -> anyhow::Result<()> {
         cluster.kubectl("delete namespace spire").map(drop)
     });
 
-    spire("pkill --parent 1 '^spire-'; rm -r $DIR")?;
+    // A server that shuts down cleanly would race with `rm` for its files.
+    spire("pkill -KILL --parent 1 '^spire-'; rm -r $DIR")?;
     result
 }
 

@@ -118,7 +118,7 @@ fn rejects_forged_denial(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.on(NODES[0], &format!("mkdir -p {dir}/own; echo '{forged}' >{dir}/own/audit.jsonl"))?;
     let result = allow("f0f0-1");
     cluster.on(NODES[0], &format!("rm -r {dir}"))?;
-    refused(result, "does not run its workload")
+    refused(result, "has not run its workload")
 }
 
 fn deletes_without_controller(cluster: &Cluster) -> anyhow::Result<()> {
