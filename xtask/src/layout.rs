@@ -3,7 +3,7 @@
 //! ```text
 //! bin/{nova,nova-agent,...} -> ../lib/nova/
 //! lib/nova/{nova,nova-agent,...,virtiofsd,vhost-device-vsock,upgrade.sh,apparmor.sh}
-//! lib/nova/prestart/nova-init           the hook for Kata guests
+//! lib/nova/{prestart,poststop}/         the hooks for Kata guests
 //! lib/nova/kernel/{boot/{vmlinuz,config}-VERSION,lib/modules/VERSION}
 //! lib/{systemd/system,sysusers.d,tmpfiles.d}
 //! share/{man,bash-completion,fish,zsh}
@@ -165,7 +165,9 @@ pub(crate) fn install(contents: Contents, programs: &[PathBuf], root: &Path, pre
     }
 
     // kata-agent ignores a hook that is a symlink.
-    copy(&lib.join("nova-init"), &lib.join("prestart/nova-init"), 0o755)?;
+    for hook in ["prestart", "poststop"] {
+        copy(&lib.join("nova-init"), &lib.join(hook).join("nova-init"), 0o755)?;
+    }
 
     for (from, to) in SYSTEMD_FILES {
         relocate(&source.join("deploy").join(from), &root.join(to), prefix)?;

@@ -64,7 +64,7 @@ pub(crate) const EXTRA_CHECKS: &[Check] = &[
 /// Crates that may be linked into `nova-uds-csi`, which runs as root on every node.
 const CSI_DEPENDENCIES: [&str; 9] = [
     // Workspace crates.
-    "nova-alloc nova-daemon nova-proto nova-uds-csi",
+    "nova-alloc nova-daemon nova-linux nova-proto nova-uds-csi",
     // Syscalls.
     "bitflags errno libc linux-raw-sys memoffset nix rustix socket2",
     // Async runtime.

@@ -13,6 +13,8 @@ const TIMEOUT_RANGE_MS: RangeInclusive<u64> = 1..=86_400_000;
 /// The values of `max_connections` that a workload's owner may choose. The relay holds a few connections of its own,
 /// and reaches a port of the app from Linux's 28,232 ephemeral ports.
 const OWNER_CONNECTIONS_RANGE: RangeInclusive<u64> = 16..=25_000;
+/// The lowest capacity of a relay. The supervisor keeps 180 of its connections from any one client.
+const MIN_RELAY_CONNECTIONS: usize = 256;
 /// The most connections that a relay accepts as its limit.
 const MAX_RELAY_CONNECTIONS: usize = 60_000;
 
@@ -25,10 +27,10 @@ settings! {
         /// Maximum number of open connections, ingress and egress combined.
         // Bounds the endpoint's share of the node, independently of how many connections its guest can carry.
         max_connections: usize = 4096, "max_connections" in 1..=100_000;
-        /// Number of connections that the guest's relay and link can carry. The node agent sets it if that is more than
-        /// the relay's default.
+        /// Number of connections that the guest's relay and link can carry. The node agent sets it if that is not the
+        /// relay's default.
         max_relay_connections: Option<usize> = None,
-            "max_relay_connections" in DEFAULT_MAX_CONNECTIONS as u64..=MAX_RELAY_CONNECTIONS as u64;
+            "max_relay_connections" in MIN_RELAY_CONNECTIONS as u64..=MAX_RELAY_CONNECTIONS as u64;
         /// Maximum number of connections to one external destination. `None` means `max_connections`.
         max_destination_connections: Option<usize> = None, "max_destination_connections" in 1..=1_000_000;
         /// Maximum number of concurrent TLS handshakes.
@@ -69,6 +71,21 @@ settings! {
 }
 
 impl Limits {
+    /// Returns the default limits for a guest that has `memory_mib`, or `None` if it is large enough for the usual ones.
+    ///
+    /// It gets one connection for each MiB. One that stalls holds up to 384 KiB in the relay and in the guest's kernel.
+    pub fn for_small_vm(memory_mib: u64) -> Option<Self> {
+        let defaults = Self::default();
+        let affordable = usize::try_from(memory_mib).ok()?;
+        if affordable >= defaults.max_connections {
+            return None;
+        }
+
+        let max_connections = affordable.max(MIN_RELAY_CONNECTIONS);
+        let max_relay_connections = Some(max_connections + RESERVED_RELAY_CONNECTIONS);
+        Some(Self { max_connections, max_relay_connections, ..defaults })
+    }
+
     /// Returns a diagnostic if the limits are inconsistent.
     pub fn validate(&self) -> Option<InvalidFieldError> {
         let lacks_lifetime = self.close_at_max_lifetime && self.max_lifetime.is_none();
@@ -109,6 +126,15 @@ pub fn check_max_connections(limit: u64) -> Result<(), MaxConnectionsError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn small_vm_gets_fewer_connections() {
+        let connections = |mib| Limits::for_small_vm(mib).map(|limits| limits.max_connections);
+        assert_eq!([32, 384, 4095, 4096].map(connections), [Some(256), Some(384), Some(4095), None]);
+
+        // HTTP/2 clients can open more connections to the app than they hold, so the relay must shrink too.
+        assert_eq!(Limits::for_small_vm(384).unwrap().wanted_relay_connections(), 404);
+    }
 
     #[test]
     fn rejects_out_of_range_limit() {

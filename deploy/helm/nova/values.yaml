@@ -65,8 +65,8 @@ kata:
   # Kata's configuration file on the node, which also selects the shim. Defaults to that of runtime-rs for QEMU, or else
   # that of the Go runtime.
   config: ""
-  # Added to each pod's resource requests.
-  overhead: {cpu: 250m, memory: 320Mi}
+  # Added to each pod's resource requests. The VM takes 256Mi of the memory, and QEMU and Kata's shim the rest.
+  overhead: {cpu: 250m, memory: 384Mi}
   # Keeps ordinary pods from controlling Kata VMs. On all of nova's nodes, unprivileged containers without a seccomp
   # profile lose AF_VSOCK, io_uring and the 32-bit socketcall. See docs/reference/kubernetes/kata.md#security.
   vsockGuard:

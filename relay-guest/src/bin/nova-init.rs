@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use nova_proto::serial::InitReport;
 use nova_relay::init::source::ConfigSource;
-use nova_relay::init::{self, prestart, privileges};
+use nova_relay::init::{self, hooks, privileges};
 use rustix::thread::CapabilitySet;
 
 /// Exit code when guest setup fails (`EX_CONFIG` in sysexits.h).
@@ -72,6 +72,9 @@ enum Action {
     /// Start the service in a Kata guest (a hook of kata-agent)
     #[command(hide = true)]
     Prestart,
+    /// Deliver a Kata guest's last data (a hook of kata-agent)
+    #[command(hide = true)]
+    Poststop,
     /// Run the service, and power off when it ends
     #[command(hide = true)]
     Watchdog,
@@ -101,12 +104,19 @@ fn main() -> ExitCode {
             }
         },
         Some(Action::Reap { command }) => reap(&command).into(),
-        Some(Action::Prestart) => match prestart::run_hook() {
+        Some(Action::Prestart) => match hooks::run_prestart() {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => setup_failed(&error),
         },
+        Some(Action::Poststop) => match hooks::run_poststop() {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => {
+                eprintln!("nova-init: {error}");
+                ExitCode::FAILURE
+            }
+        },
         Some(Action::Watchdog) => {
-            let Err(error) = prestart::run_watchdog();
+            let Err(error) = hooks::run_watchdog();
             setup_failed(&error)
         }
         None => match init::run(&cli.config) {

@@ -15,6 +15,7 @@ use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, UnixAddr, VsockAddr, bind, connect, listen, socket,
 };
 use nova_linux::files::remove_if_exists;
+use nova_linux::sys::vsock;
 use nova_proto::guest::HostLink;
 use nova_proto::link::{GUEST_SOCKET_DIR, HOST_SOCKET_DIR};
 use tokio::net::{UnixListener, UnixStream};
@@ -37,12 +38,17 @@ const MAX_HOST_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Connects to `port` on the host. If the port is closed, some muxers take two seconds to report it.
 pub(super) async fn dial(link: &HostLink, port: u32) -> io::Result<Stream> {
     match link {
-        HostLink::Vsock { host_cid } => {
-            Ok(Stream::Vsock(VsockStream::connect(tokio_vsock::VsockAddr::new(*host_cid, port)).await?))
-        }
+        HostLink::Vsock { host_cid } => dial_vsock(*host_cid, port).await,
         HostLink::Unix { dir } => dial_unix(&dir.join(format!("host_{port}"))).await,
         HostLink::Direct { dir } => dial_unix(&dir.join(HOST_SOCKET_DIR).join(port.to_string())).await,
     }
+}
+
+async fn dial_vsock(cid: u32, port: u32) -> io::Result<Stream> {
+    let stream = VsockStream::connect(tokio_vsock::VsockAddr::new(cid, port)).await?;
+    // The host sends nothing before the hello, so it learns the new size in time.
+    vsock::shrink_buffer(&stream)?;
+    Ok(Stream::Vsock(stream))
 }
 
 async fn dial_unix(path: &Path) -> io::Result<Stream> {
@@ -160,6 +166,7 @@ fn unix_socket() -> io::Result<OwnedFd> {
 fn listen_vsock(port: u32) -> io::Result<VsockListener> {
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let fd = socket(AddressFamily::Vsock, SockType::Stream, flags, None)?;
+    vsock::shrink_buffer(&fd)?;
     bind(fd.as_raw_fd(), &VsockAddr::new(VMADDR_CID_ANY, port))?;
     listen(&fd, Backlog::new(BACKLOG)?)?;
     Ok(VsockListener::from(fd))

@@ -5,6 +5,7 @@ mod budget;
 pub mod capture;
 pub mod config;
 mod copy;
+pub(crate) mod flush;
 pub mod handover;
 mod inbound;
 pub(crate) mod link;
@@ -26,7 +27,7 @@ use std::sync::Arc;
 use futures_util::future::OptionFuture;
 use nix::sys::prctl;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use nova_proto::guest::{Dependency, EgressSocket};
+use nova_proto::guest::{Dependency, EgressSocket, HostLink};
 use nova_proto::hello::HelloKind;
 use nova_proto::uds::EGRESS_SOCKET;
 use tokio::task::JoinSet;
@@ -35,6 +36,7 @@ use self::broker::BrokerClient;
 use self::budget::ConnectionBudget;
 use self::capture::Capture;
 use self::config::{CALLER_IP, RelayConfig};
+use self::flush::{FlushListener, FlushRequest};
 use self::handover::RelayFds;
 use self::inbound::IngressTargets;
 use self::link::LinkListener;
@@ -61,6 +63,8 @@ pub enum RelayError {
          local {address} dev lo`"
     )]
     NotLocal { address: Ipv4Addr, source: io::Error },
+    #[error("cannot listen for flush requests: {0}; only one relay may run in a VM")]
+    Flush(#[source] io::Error),
     #[error("failed to use {name} received from nova-init: {source}")]
     Handover { name: String, source: io::Error },
 }
@@ -78,6 +82,8 @@ pub struct Relay {
     tasks: JoinSet<()>,
     router: Option<PacketRouter>,
     budget: ConnectionBudget,
+    /// Set in a VM.
+    flush_requests: Option<FlushListener>,
 }
 
 impl Relay {
@@ -118,6 +124,11 @@ impl Relay {
         let listener =
             LinkListener::bind(&config.settings.link, port).map_err(|source| RelayError::Link { port, source })?;
 
+        let flush_requests = match config.settings.link {
+            HostLink::Vsock { .. } => Some(FlushListener::bind().map_err(RelayError::Flush)?),
+            HostLink::Unix { .. } | HostLink::Direct { .. } => None,
+        };
+
         let mut tasks = JoinSet::new();
         tasks.spawn(inbound::serve(listener, IngressTargets::new(&config, broker), budget.clone()));
         for (listener, purpose) in listeners {
@@ -128,14 +139,18 @@ impl Relay {
         for index in 0..slots.count() {
             tasks.spawn(Arc::clone(&slots).maintain_presence(index));
         }
-        Ok(Self { tasks, router, budget })
+        Ok(Self { tasks, router, budget, flush_requests })
     }
 
     /// Runs until a task exits, which none normally does. Dropping the relay closes all connections.
     pub async fn serve(&mut self) {
-        tokio::select! {
-            _ = self.tasks.join_next() => {}
-            Some(()) = OptionFuture::from(self.router.as_mut().map(PacketRouter::run)) => {}
+        loop {
+            let request = tokio::select! {
+                _ = self.tasks.join_next() => return,
+                Some(()) = OptionFuture::from(self.router.as_mut().map(PacketRouter::run)) => return,
+                Some(request) = OptionFuture::from(self.flush_requests.as_ref().map(FlushListener::accept)) => request,
+            };
+            self.flush(request).await;
         }
     }
 
@@ -143,6 +158,17 @@ impl Relay {
     pub async fn shut_down(mut self) {
         if let Some(router) = &mut self.router {
             router.drain(&self.budget).await;
+        }
+    }
+
+    async fn flush(&mut self, request: FlushRequest) {
+        if let Some(router) = &mut self.router {
+            router.close_udp();
+        }
+
+        tokio::select! {
+            () = request.complete(&self.budget) => {}
+            Some(()) = OptionFuture::from(self.router.as_mut().map(PacketRouter::run)) => {}
         }
     }
 }

@@ -60,13 +60,10 @@ impl PacketRouter {
     /// Delivers the data that the app sent before it exited, some of which is still in the guest kernel. Does nothing
     /// without capture.
     pub(super) async fn drain(&mut self, budget: &ConnectionBudget) {
-        for _ in 0..QUEUE_LEN {
-            let Ok(length) = self.tun.try_read(&mut self.buffer) else { break };
-            self.route(length);
+        if self.capture.is_none() {
+            return;
         }
-
-        let Some(capture) = &mut self.capture else { return };
-        capture.close_udp();
+        self.close_udp();
 
         let closed = async {
             let _ = timeout(FLUSH_TIMEOUT, budget.flushed()).await;
@@ -76,6 +73,18 @@ impl PacketRouter {
         tokio::select! {
             () = self.run() => {}
             () = closed => {}
+        }
+    }
+
+    /// Routes the packets that the device holds, and closes the UDP flows once they have sent them.
+    pub(super) fn close_udp(&mut self) {
+        for _ in 0..QUEUE_LEN {
+            let Ok(length) = self.tun.try_read(&mut self.buffer) else { break };
+            self.route(length);
+        }
+
+        if let Some(capture) = &mut self.capture {
+            capture.close_udp();
         }
     }
 

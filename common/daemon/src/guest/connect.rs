@@ -163,7 +163,7 @@ async fn connect_transport(address: &GuestAddress, first: FirstSender) -> io::Re
 async fn connect_vsock(cid: u32, port: u32) -> io::Result<UnixStream> {
     let flags = SockFlag::SOCK_NONBLOCK | SockFlag::SOCK_CLOEXEC;
     let socket = sockets::socket(AddressFamily::Vsock, SockType::Stream, flags, None)?;
-    sys::set_vsock_buffer_size(&socket, super::VSOCK_BUFFER_SIZE)?;
+    nova_linux::sys::vsock::shrink_buffer(&socket)?;
 
     match sockets::connect(socket.as_raw_fd(), &VsockAddr::new(cid, port)) {
         Ok(()) | Err(nix::errno::Errno::EINPROGRESS) => {}

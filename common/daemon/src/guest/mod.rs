@@ -28,10 +28,6 @@ pub use unknown_guests::UnknownGuests;
 #[cfg(feature = "vsock")]
 pub use vsock::VsockListener;
 
-/// Kernel buffer size of an `AF_VSOCK` connection, in bytes, equal to one read of the copy loop. With the kernel's
-/// default of 256 KiB, 10,000 unread connections could pin 2.5 GiB.
-const VSOCK_BUFFER_SIZE: u64 = 64 * 1024;
-
 /// A connected guest socket that is not yet registered with a runtime, so it can be passed to a data-plane thread.
 pub type GuestSocket = Socket;
 

@@ -6,8 +6,8 @@ use std::os::fd::{AsRawFd, OwnedFd};
 
 use nix::sys::socket::{self, AddressFamily, Backlog, SockFlag, SockType, VsockAddr};
 
+use super::GuestSocket;
 use super::listen::BACKLOG;
-use super::{GuestSocket, VSOCK_BUFFER_SIZE};
 
 /// The `AF_VSOCK` listener shared by all guests. The peer CID identifies the guest.
 pub struct VsockListener(tokio_vsock::VsockListener);
@@ -23,7 +23,7 @@ impl VsockListener {
     pub fn bind(port: u32) -> io::Result<Self> {
         // `tokio_vsock::VsockListener::bind` sets neither the buffer size nor the backlog.
         let socket = socket::socket(AddressFamily::Vsock, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
-        crate::sys::set_vsock_buffer_size(&socket, VSOCK_BUFFER_SIZE)?;
+        nova_linux::sys::vsock::shrink_buffer(&socket)?;
         socket::bind(socket.as_raw_fd(), &VsockAddr::new(tokio_vsock::VMADDR_CID_ANY, port))?;
         socket::listen(&socket, Backlog::new(BACKLOG)?)?;
         Ok(Self(socket.into()))

@@ -42,20 +42,6 @@ pub fn is_resource_exhausted(error: &io::Error) -> bool {
     error.raw_os_error().is_some_and(|code| [EMFILE, ENFILE, ENOMEM, ENOBUFS, EAGAIN].contains(&code))
 }
 
-/// Limits the unread data that the kernel buffers for an `AF_VSOCK` socket. Accepted connections inherit the listener's
-/// limit.
-pub(crate) fn set_vsock_buffer_size(socket: &OwnedFd, bytes: u64) -> io::Result<()> {
-    /// From `linux/vm_sockets.h`. The option level is `AF_VSOCK`.
-    const SO_VM_SOCKETS_BUFFER_SIZE: libc::c_int = 0;
-    let fd = socket.as_raw_fd();
-    let value = &raw const bytes;
-    let length = size_of::<u64>() as libc::socklen_t;
-
-    // SAFETY: the pointer refers to a `u64` that outlives the call, and the length is its size.
-    let result = unsafe { libc::setsockopt(fd, libc::AF_VSOCK, SO_VM_SOCKETS_BUFFER_SIZE, value.cast(), length) };
-    nix::errno::Errno::result(result).map(drop).map_err(io::Error::from)
-}
-
 /// Returns the number of bytes written to a TCP socket that the peer has not acknowledged (`TIOCOUTQ`). For a Unix
 /// socket, it is the memory of the data that the peer has not read.
 pub fn unacked_bytes(socket: BorrowedFd<'_>) -> u32 {

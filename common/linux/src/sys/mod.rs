@@ -2,3 +2,4 @@
 #![allow(unsafe_code, reason = "these calls have no safe wrapper; see each block")]
 
 pub mod notify;
+pub mod vsock;

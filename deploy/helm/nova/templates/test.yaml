@@ -66,7 +66,7 @@ spec:
     {{- include "nova.testContainer" (list $ "trust" "trust, /.nova/trust") | nindent 4 }}
     {{- end }}
 ---
-# A Guaranteed pod, whose processes the kernel kills last. runtime-rs makes its VM barely larger than the limits.
+# A Guaranteed pod, whose processes the kernel kills last.
 # The limits are also requests, so they must fit on a small node.
 apiVersion: v1
 kind: Pod

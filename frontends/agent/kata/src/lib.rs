@@ -8,4 +8,5 @@
 
 pub mod cni;
 pub mod push;
+pub mod qemu;
 pub mod shim;

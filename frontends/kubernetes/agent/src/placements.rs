@@ -6,8 +6,10 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use nova_agent::guest::{Sandbox, SandboxKind};
 use nova_agent::{Agent, Placement};
 use nova_kube_api::node_config::NodeConfigSpec;
+use nova_model::Limits;
 use nova_model::spec::{PodSpec, SpecError, Validator};
 use tokio::sync::watch;
 
@@ -97,6 +99,8 @@ fn place(
         spec.isolation = Some(isolation.to_owned());
         spec.limits.clone_from(&running.spec().limits);
         validator = Validator::new(running.endpoint.workload.spiffe_id.trust_domain());
+    } else if pod.sandbox.kind == SandboxKind::Kata && !spec.limits.contains_key("max_connections") {
+        fit_limits_to_vm(&mut spec, &pod.sandbox);
     }
 
     let mut placement = Placement::new(&mut validator, spec)?;
@@ -104,10 +108,29 @@ fn place(
     Ok(placement)
 }
 
+/// Lowers the default connection limit, so that stalled connections cannot exhaust the pod's VM.
+fn fit_limits_to_vm(spec: &mut PodSpec, sandbox: &Sandbox) {
+    let memory_mib = match nova_kata::qemu::boot_memory_mib(sandbox.pid()) {
+        Ok(memory_mib) => memory_mib,
+        Err(error) => {
+            tracing::warn!(pod = spec.pod_uid, "the connection limit does not depend on the VM's size: {error}");
+            return;
+        }
+    };
+
+    if let Some(limits) = Limits::for_small_vm(memory_mib) {
+        spec.limits.insert("max_connections".to_owned(), limits.max_connections.into());
+        spec.limits.insert("max_relay_connections".to_owned(), limits.wanted_relay_connections().into());
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use nova_agent::guest::{Sandbox, SandboxKind};
+    use std::process::{Command, Stdio};
+
     use nova_kube_api::node_config::NodePod;
+    use nova_testkit::programs::KillOnDrop;
+    use nova_testkit::wait_until;
     use serde_json::{Value, json};
 
     use super::*;
@@ -130,6 +153,30 @@ mod tests {
         let (placements, errors) = join(&config("shared", json!([])), &sandboxes("first"), &[], &NODE);
         assert_eq!((placements.len(), errors), (1, Vec::new()));
         placements
+    }
+
+    #[test]
+    fn only_default_limit_depends_on_vm_size() {
+        let qemu = Command::new("sh").args(["-c", "read _", "-m", "384M"]).stdin(Stdio::piped()).spawn();
+        let qemu = KillOnDrop(qemu.unwrap());
+        wait_until("the process has its arguments", || nova_kata::qemu::boot_memory_mib(qemu.0.id()).is_ok());
+
+        let mut sandboxes = sandboxes("first");
+        let sandbox = Sandbox::new("first".to_owned(), SandboxKind::Kata, qemu.0.id()).unwrap();
+        sandboxes.get_mut("pod-a").unwrap().sandbox = sandbox;
+
+        let mut config = config("shared", json!([]));
+        let (placements, _) = join(&config, &sandboxes, &[], &NODE);
+        let limits = &placements[0].endpoint.limits;
+        assert_eq!((limits.max_connections, limits.wanted_relay_connections()), (384, 404));
+
+        // Otherwise every change of the NodeConfig would restart the guest.
+        assert_eq!(join(&config, &sandboxes, &placements, &NODE).0, placements);
+
+        config.pods.get_mut("pod-a").unwrap().endpoint.limits.insert("max_connections".to_owned(), 2000.into());
+        let (placements, _) = join(&config, &sandboxes, &[], &NODE);
+        let limits = &placements[0].endpoint.limits;
+        assert_eq!((limits.max_connections, limits.wanted_relay_connections()), (2000, 2020));
     }
 
     #[test]

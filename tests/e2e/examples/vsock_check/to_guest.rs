@@ -183,7 +183,9 @@ async fn start_strict_relay(spec: &EndpointSpec) -> anyhow::Result<Child> {
         "guest_port": STRICT_PORT, "framed": false, "proxy_port": 3129, "ingress": [{"tcp": ECHO}],
     });
 
-    let mut relay = Command::new("/nova/nova-relay")
+    // A network namespace has room for one relay, but does not affect vsock.
+    let mut relay = Command::new("/bin/busybox")
+        .args(["unshare", "-rn", "/bin/sh", "-c", "/bin/busybox ip link set lo up && exec /nova/nova-relay"])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .kill_on_drop(true)

@@ -89,7 +89,7 @@ fn guest_programs_are_static_and_stripped() {
     let dir = tempfile::tempdir().unwrap();
     try_run(Command::new("dpkg-deb").arg("--extract").arg(release_file(".deb")).arg(dir.path())).unwrap();
     let mut readelf = Command::new("readelf");
-    readelf.args(["--sections", "nova-init", "prestart/nova-init", "nova-relay", "nova-shim"]);
+    readelf.args(["--sections", "nova-init", "prestart/nova-init", "poststop/nova-init", "nova-relay", "nova-shim"]);
     readelf.current_dir(dir.path().join("usr/lib/nova"));
     let sections = try_run(&mut readelf).unwrap();
     assert!(sections.contains(".text") && !sections.contains(".symtab") && !sections.contains(".interp"), "{sections}");

@@ -40,6 +40,11 @@ impl Sandbox {
         Some(Self { id, kind, process })
     }
 
+    /// Returns the PID of the main process.
+    pub fn pid(&self) -> u32 {
+        self.process.pid
+    }
+
     pub fn is_running(&self) -> bool {
         self.process.is_running()
     }

@@ -21,6 +21,10 @@ const SHIM: &str = "containerd-shim-kata-v2";
 /// Name of Kata's configuration, merged with its drop-ins and ours. A single file can be replaced atomically.
 const CONFIG: &str = "configuration.toml";
 const DROP_IN: &str = include_str!("../../../../../deploy/kata/10-nova.toml");
+/// The drop-in's key for QEMU's option `-sandbox`.
+const SECCOMP_KEY: &str = "seccomp_sandbox";
+/// The drop-in's key for the memory that a VM has beyond its containers' limits. The Go runtime ignores it.
+const OVERHEAD_KEY: &str = "overhead_memory";
 /// Devices without which Kata cannot start QEMU, and how to get them.
 const DEVICES: [(&str, &str); 2] = [
     ("/dev/kvm", "use a node with hardware or nested virtualization"),
@@ -32,11 +36,13 @@ const RUNTIME_RS: Runtime = Runtime {
     shim: "runtime-rs/bin/containerd-shim-kata-v2",
     config: "share/defaults/kata-containers/runtime-rs/configuration-qemu-runtime-rs.toml",
     guest_mounts: "/run/kata-containers/shared/containers/passthrough/sandbox-mounts",
+    seccomp_key: SECCOMP_KEY,
 };
 const RUNTIME_GO: Runtime = Runtime {
     shim: "bin/containerd-shim-kata-v2",
     config: "share/defaults/kata-containers/configuration-qemu.toml",
     guest_mounts: "/run/kata-containers/shared/containers/sandbox-mounts",
+    seccomp_key: "seccompsandbox",
 };
 
 /// Where to look for Kata on the host.
@@ -58,6 +64,8 @@ pub(crate) struct Installation {
     /// The site's configuration, including its drop-ins.
     config: Table,
     bind_mounts: Vec<String>,
+    /// The site's [`OVERHEAD_KEY`], or 0.
+    overhead_mib: i64,
 }
 
 /// One of Kata's two shim implementations.
@@ -69,6 +77,8 @@ struct Runtime {
     config: &'static str,
     /// The guest's directory in which each of `sandbox_bind_mounts` appears under its base name.
     guest_mounts: &'static str,
+    /// Its name for [`SECCOMP_KEY`].
+    seccomp_key: &'static str,
 }
 
 /// The keys of Kata's configuration that nova depends on.
@@ -90,6 +100,7 @@ struct HypervisorSettings {
     shared_fs: String,
     guest_hook_path: String,
     rootless: bool,
+    overhead_memory: i64,
 }
 
 #[derive(Default, Deserialize)]
@@ -136,7 +147,8 @@ impl KataOptions {
         let shim = self.kata_prefix.join(runtime.shim);
         ensure!(shim.exists(), "{} does not exist; install it, or set the chart's kata.prefix", shim.display());
 
-        Ok(Installation { runtime, shim, config, bind_mounts: settings.runtime.sandbox_bind_mounts })
+        let overhead_mib = settings.hypervisor["qemu"].overhead_memory;
+        Ok(Installation { runtime, shim, config, bind_mounts: settings.runtime.sandbox_bind_mounts, overhead_mib })
     }
 
     fn config_path(&self) -> anyhow::Result<PathBuf> {
@@ -160,7 +172,7 @@ impl KataOptions {
 impl Installation {
     /// Makes the handler in `dir` start new pods with this installation, and with the programs in `release`.
     pub(crate) fn configure(self, dir: &Path, release: &Path) -> anyhow::Result<()> {
-        let Self { runtime, shim, mut config, mut bind_mounts } = self;
+        let Self { runtime, shim, mut config, mut bind_mounts, overhead_mib } = self;
         let name = release.file_name().context("the release directory has no name")?;
         let hook_path = format!("{}/{}", runtime.guest_mounts, name.display());
         bind_mounts.push(release.display().to_string());
@@ -169,7 +181,7 @@ impl Installation {
             hypervisor = { qemu = { guest_hook_path = (hook_path) } }
             runtime = { sandbox_bind_mounts = (bind_mounts) }
         };
-        merge(&mut config, DROP_IN.parse()?);
+        merge(&mut config, drop_in(runtime, overhead_mib)?);
         merge(&mut config, paths);
 
         let text = format!("# Written by nova-kube-agent. Edit Kata's own configuration instead.\n{config}");
@@ -207,7 +219,7 @@ impl HypervisorSettings {
 
         ensure!(self.guest_hook_path.is_empty(), "guest_hook_path must be empty, because nova needs it; {REMEDY}");
         ensure!(self.shared_fs == "virtio-fs", "shared_fs is {:?}, not \"virtio-fs\"; {REMEDY}", self.shared_fs);
-        ensure!(!self.rootless, "rootless = true is unsupported; {REMEDY}");
+        ensure!(!self.rootless, "rootless = true gives nova's hooks another path in each guest; {REMEDY}");
 
         // kata-deploy unpacks one component at a time.
         for file in [&self.path, &self.kernel, &self.image, &self.initrd, &self.virtio_fs_daemon] {
@@ -215,6 +227,20 @@ impl HypervisorSettings {
         }
         Ok(())
     }
+}
+
+/// Returns nova's settings for `runtime`. A site may give its VMs more memory than they do.
+fn drop_in(runtime: Runtime, site_overhead_mib: i64) -> anyhow::Result<Table> {
+    let mut settings: Table = DROP_IN.parse()?;
+    let qemu = settings["hypervisor"]["qemu"].as_table_mut().context("the drop-in has no settings for QEMU")?;
+
+    let sandbox = qemu.remove(SECCOMP_KEY).context("the drop-in does not confine QEMU")?;
+    qemu.insert(runtime.seccomp_key.to_owned(), sandbox);
+
+    if qemu[OVERHEAD_KEY].as_integer() < Some(site_overhead_mib) {
+        qemu.remove(OVERHEAD_KEY);
+    }
+    Ok(settings)
 }
 
 /// Reads a configuration as Kata does: resolves symlinks, and applies the adjacent `config.d` in name order.
@@ -344,6 +370,33 @@ mod tests {
         assert_eq!(config["runtime"]["sandbox_bind_mounts"], vec!["/site:ro", "/releases/1"].into());
         assert_eq!(config["hypervisor"]["qemu"]["default_memory"], 512.into());
         assert_eq!(config["hypervisor"]["qemu"]["enable_annotations"], Vec::<String>::new().into());
+    }
+
+    #[test]
+    fn confines_qemu_under_both_shims() {
+        let host = Host::new();
+        let is_confined = |key: &str| {
+            let config = host.configure("/releases/1");
+            config["hypervisor"]["qemu"][key].as_str().unwrap().starts_with("on,obsolete=deny")
+        };
+
+        host.install_go();
+        assert!(is_confined("seccompsandbox"));
+
+        host.install_rs();
+        host.write("runtimes/config.d/site.toml", "hypervisor.qemu.seccomp_sandbox = 'off'");
+        assert!(is_confined("seccomp_sandbox"));
+    }
+
+    #[test]
+    fn site_can_only_raise_overhead() {
+        let host = Host::new();
+        host.install_rs();
+
+        for (site, expected) in [(32, 256), (512, 512)] {
+            host.write("runtimes/config.d/site.toml", &format!("hypervisor.qemu.overhead_memory = {site}"));
+            assert_eq!(host.configure("/releases/1")["hypervisor"]["qemu"][OVERHEAD_KEY], expected.into());
+        }
     }
 
     #[test]

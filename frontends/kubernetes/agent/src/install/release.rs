@@ -93,8 +93,11 @@ impl Release {
         }
 
         // Kata shares this directory with its guests, where kata-agent runs the hooks that are regular files.
-        std::fs::create_dir(dir.join("prestart"))?;
-        std::fs::hard_link(dir.join("nova-init"), dir.join("prestart/nova-init"))
+        for hook in ["prestart", "poststop"] {
+            std::fs::create_dir(dir.join(hook))?;
+            std::fs::hard_link(dir.join("nova-init"), dir.join(hook).join("nova-init"))?;
+        }
+        Ok(())
     }
 }
 
@@ -108,7 +111,9 @@ mod tests {
         let image = tempfile::tempdir().unwrap();
         std::fs::write(image.path().join("nova-init"), content).unwrap();
         Release::open(image.path()).unwrap().install(state).unwrap();
-        assert_eq!(std::fs::read_to_string(state.join("current/prestart/nova-init")).unwrap(), content);
+        for hook in ["current/prestart/nova-init", "current/poststop/nova-init"] {
+            assert_eq!(std::fs::read_to_string(state.join(hook)).unwrap(), content);
+        }
         state.join(std::fs::read_link(state.join(CURRENT)).unwrap())
     }
 

@@ -40,8 +40,9 @@ for module in MODULES; do insmod $module; done
 echo nameserver 10.96.0.10 >/etc/resolv.conf; echo hosts: dns >/etc/nsswitch.conf
 
 shared=/run/kata-containers/shared/containers/passthrough/sandbox-mounts/release
-mkdir -p $shared/prestart; chmod 750 $shared/..
-mv /nova/nova-* $shared; mv /init $shared/nova-init; ln $shared/nova-init $shared/prestart
+mkdir -p $shared/prestart $shared/poststop; chmod 750 $shared/..
+mv /nova/nova-* $shared; mv /init $shared/nova-init
+ln $shared/nova-init $shared/prestart; ln $shared/nova-init $shared/poststop
 
 nc -ll -p 3128 -e sh -c 'wget -O- http://denied.example.com/ 2>&1' &
 stty -echo; echo booted
@@ -49,8 +50,6 @@ while read -r line; do output=$(eval "$line" 2>&1); echo "<output>$output</outpu
 "#;
 /// Runs a program as the pod's user, with its `fsGroup`.
 const AS_APP: &str = "$shared/nova-init exec --uid 1000 --group 2000 --";
-/// Runs the hook as kata-agent does. The shell waits until the output is closed, also on the leaked descriptor.
-const RUN_HOOK: &str = "echo {} | env -i $shared/prestart/nova-init prestart 5>&1";
 /// Prepares the guest for crun, which needs a read-only copy of itself where memfds cannot be executed.
 const CRUN_SETUP: &str = "mkdir -p /sealed /sys/fs/cgroup; mount -t cgroup2 none /sys/fs/cgroup; \
                           mount -t ramfs none /sealed; cp /bin/crun /sealed; mount -o remount,ro /sealed";
@@ -83,6 +82,12 @@ impl Vm {
             Some(output.replace('\r', ""))
         })
     }
+
+    /// Runs a hook as kata-agent does. The shell waits until the output is closed, also on the leaked descriptor.
+    fn run_hook(&self, hook: &str, container: &str) -> String {
+        let state = json!({"id": container});
+        self.run(&format!("echo '{state}' | env -i $shared/{hook}/nova-init {hook} 5>&1"))
+    }
 }
 
 #[test]
@@ -94,7 +99,7 @@ fn kata_guest_ends_with_nova_init() {
 
     let dir = tempfile::tempdir().unwrap();
     let mut vm = boot_vm(dir.path());
-    assert_eq!(vm.run(RUN_HOOK), "");
+    assert_eq!(vm.run_hook("prestart", "pause"), "");
     wait_until("the service listens", || vm.console().contains("waiting for configuration"));
 
     vm.send("for pid in $(pidof nova-init); do grep -q watchdog /proc/$pid/cmdline || kill -9 $pid; done");
@@ -220,11 +225,11 @@ async fn run_pod(
     let error = call(plugin, "CreateContainer", container_request(&pod)).await.unwrap_err();
     assert!(matches!(error, RequestError::NotReady(_)), "{error}");
 
-    assert_eq!(vm.run(RUN_HOOK), "");
+    assert_eq!(vm.run_hook("prestart", "pause"), "");
     let adjustment = create_container(plugin, &pod).await.unwrap();
 
     // The container's own hook adds nothing to the watchdog, the service and the relay.
-    assert_eq!(vm.run(RUN_HOOK), "");
+    assert_eq!(vm.run_hook("prestart", "app"), "");
     let scores = vm.run("for pid in $(pidof nova-init nova-relay); do cat /proc/$pid/oom_score_adj; done");
     assert_eq!(scores.lines().collect::<Vec<_>>(), ["-1000"; 3]);
 
@@ -243,6 +248,9 @@ async fn run_pod(
     let audit = dir.join("audit.jsonl");
     assert!(response.contains("(198.1"), "the name did not resolve to a synthetic address: {response}");
     wait_until("the call is audited", || fs::read_to_string(&audit).unwrap().contains("denied.example.com"));
+
+    check_connection_limit(plugin);
+    check_last_flush(vm);
 
     mount_socket_volume(vm, &adjustment);
     check_egress_socket(vm, &audit);
@@ -265,6 +273,27 @@ async fn run_pod(
     let mut sandboxes = plugin.sandboxes.subscribe();
     let is_destroyed = tokio::time::timeout(TIMEOUT, sandboxes.wait_for(Sandboxes::is_empty)).await.is_ok();
     assert!(is_destroyed && nova_agent::host::start_time(vmm_pid).is_none());
+}
+
+/// Checks that the limit follows from the VM's 256 MiB.
+fn check_connection_limit(plugin: &Plugin) {
+    let placements = plugin.agent.pods().placements();
+    assert_eq!(placements[0].endpoint.limits.max_connections, 256);
+}
+
+/// Checks that only the pause container's hook waits for the relay's connections.
+fn check_last_flush(vm: &Vm) {
+    // The marker appears once the supervisor has accepted the SOCKS5 greeting.
+    let greet = r"{ printf '\5\1\0'; sleep 1000; } | nc 127.0.0.1 15003 >/greeted";
+    assert_eq!(vm.run(&format!("({greet}) >/dev/null 2>&1 &")), "");
+    wait_until("the connection is open", || vm.run("test -s /greeted && echo open") == "open");
+
+    assert_eq!(vm.run_hook("poststop", "app"), "");
+    let output = vm.run_hook("poststop", "pause");
+    assert!(output.contains("still open"), "{output}");
+
+    assert_eq!(vm.run("for pid in $(pidof nc); do grep -q 15003 /proc/$pid/cmdline && kill $pid; done"), "");
+    wait_until("the connection has closed", || vm.run_hook("poststop", "pause").is_empty());
 }
 
 /// Leaves this thread without CA files, like the agent's container. PID 1 keeps them.
