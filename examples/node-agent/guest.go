@@ -6,6 +6,7 @@ import (
 	"encoding/hex"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"os/exec"
 	"path/filepath"
 	"strconv"
@@ -43,28 +44,32 @@ func (p *pod) pushGuestConfig(ctx context.Context) error {
 		dependencies = append(dependencies, object{"host": d.Host, "port": d.Port, "guest_ip": d.GuestIp})
 	}
 
-	config, err := json.Marshal(object{
+	settings := object{
 		"workload":     e.WorkloadId,
 		"workload_ip":  e.WorkloadIp,
 		"boot_token":   hex.EncodeToString(e.BootToken),
-		"link":         p.sandbox().link(),
-		"framed":       !e.GetHybrid().HalfClose,
 		"host_ports":   []int{slot0Port, slot1Port},
 		"guest_port":   relayPort,
 		"proxy_port":   proxyPort,
 		"relay_uid":    relayUID,
 		"ingress":      ingress,
 		"dependencies": dependencies,
-		"hosts_file":   p.sandbox().hostsFile(),
 		"syscalls":     e.ImageDigest != "",
-	})
+	}
+	maps.Copy(settings, p.sandbox().guestSettings())
+
+	config, err := json.Marshal(settings)
 	if err != nil {
 		return err
 	}
 
+	guest := fmt.Sprintf("--cid=%d", e.GetVsockCid())
+	if hybrid := e.GetHybrid(); hybrid != nil {
+		guest = "--socket=" + filepath.Join(p.socketDir(), hybrid.File)
+	}
+
 	// The token goes through a pipe, because any user can read a command line.
-	socket := filepath.Join(p.socketDir(), e.GetHybrid().File)
-	push := exec.CommandContext(ctx, "nova-agent", "guest", "push", "--socket", socket)
+	push := exec.CommandContext(ctx, "nova-agent", "guest", "push", guest)
 	push.Stdin = bytes.NewReader(config)
 	_, err = output(push)
 	return err
@@ -100,7 +105,7 @@ func (p *pod) appEnv() []string {
 	}
 }
 
-// appCommand starts an app that has an image through nova-shim, which applies its syscall profile.
+// appCommand starts an app that has an image digest through nova-shim, which applies its syscall profile.
 func (p *pod) appCommand() []string {
 	if p.endpoint.ImageDigest == "" {
 		return p.spec.command
@@ -110,8 +115,8 @@ func (p *pod) appCommand() []string {
 	return append(shim, p.spec.command...)
 }
 
-// writeSyscallEndpoints lists the pods that have an image for the syscall supervisor, which reads
-// a file instead of the control stream.
+// writeSyscallEndpoints lists the pods that have an image digest for the syscall supervisor, which
+// reads a file instead of the control stream.
 func (n *node) writeSyscallEndpoints() error {
 	// Without the lock, an older list could replace a newer one.
 	n.syscallsMu.Lock()

@@ -38,6 +38,7 @@ const (
 var (
 	podsDir     = flag.String("pods", "pods", "`directory` of pod files")
 	cooldown    = flag.Duration("cooldown", 5*time.Second, "delay before an address is reused")
+	criSocket   = flag.String("cri", "", "containerd's `socket`, to run pods that have an image under Kata")
 	switchFile  = flag.String("ovs", "", "JSON `file` that describes an Open vSwitch bridge")
 	spireParent = flag.String("spire-parent", "", "register pods with SPIRE under this SPIFFE `ID`")
 	spireSocket = flag.String("spire-socket", "/tmp/spire-server/private/api.sock", "SPIRE server `socket`")

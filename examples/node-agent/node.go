@@ -11,13 +11,16 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+
+	cri "k8s.io/cri-api/pkg/apis/runtime/v1"
 )
 
 // A node holds the things that all pods share.
 type node struct {
 	table      *table
-	bridge     *bridge // nil without Open vSwitch
-	libDir     string  // such as /usr/lib/nova
+	bridge     *bridge                  // nil without Open vSwitch
+	runtime    cri.RuntimeServiceClient // nil without -cri
+	libDir     string                   // such as /usr/lib/nova
 	supervisor account
 	syscalls   account
 	syscallsMu sync.Mutex
@@ -44,6 +47,12 @@ func newNode() (*node, error) {
 	}
 	if n.syscalls, err = lookUpAccount(syscallUser); err != nil {
 		return nil, err
+	}
+
+	if *criSocket != "" {
+		if n.runtime, err = dialRuntime(*criSocket); err != nil {
+			return nil, err
+		}
 	}
 
 	if *switchFile != "" {

@@ -116,11 +116,9 @@ func (p *pod) boot(ctx context.Context) error {
 		return err
 	}
 
-	backend, err := p.sandbox().create()
-	if err != nil {
+	if err := p.sandbox().create(p.endpoint); err != nil {
 		return err
 	}
-	p.endpoint.Backend = &pb.Endpoint_Hybrid{Hybrid: backend}
 
 	// The supervisors must know the boot token before the guest presents it.
 	if err := p.announce(pb.State_PENDING); err != nil {
@@ -224,7 +222,11 @@ func (p *pod) await(ctx context.Context, isMet condition) error {
 }
 
 func (p *pod) sandbox() sandbox {
-	return sandbox{node: p.node, name: "pod-" + p.endpoint.PodUid, socketDir: p.socketDir()}
+	name := "pod-" + p.endpoint.PodUid
+	if p.spec.image != "" {
+		return kataSandbox{runtime: p.node.runtime, name: name, image: p.spec.image}
+	}
+	return netnsSandbox{node: p.node, name: name, socketDir: p.socketDir()}
 }
 
 func (p *pod) socketDir() string {

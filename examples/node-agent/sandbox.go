@@ -23,29 +23,40 @@ const (
 	stopTimeout = 10 * time.Second
 )
 
-// A sandbox stands in for a Kata VM, so that the example runs on any Linux host. It is a network
+// A sandbox is the place where a pod's guest and app run.
+type sandbox interface {
+	// create starts the guest, which then waits for its configuration, and sets the backend.
+	create(e *pb.Endpoint) error
+	// guestSettings returns the keys of guest.json that depend on the sandbox.
+	guestSettings() object
+	startApp(command, env []string) error
+	// watch reports the exit of the guest or the app.
+	watch(ctx context.Context, report context.CancelCauseFunc)
+	// destroy succeeds if there is no sandbox.
+	destroy() error
+}
+
+// A netnsSandbox stands in for a Kata VM, so that the example runs on any Linux host. It is a network
 // namespace with only lo, in which nova-init waits for its configuration as it does under Kata.
 //
-// It is not a security boundary. Replace this file with calls to your container runtime; see
-// docs/node/kata.md.
-type sandbox struct {
+// It is not a security boundary; see kata.go for one that is.
+type netnsSandbox struct {
 	node      *node
 	name      string
 	socketDir string
 }
 
-// create corresponds to the CRI's RunPodSandbox, followed by `nova-agent guest locate`.
-func (s sandbox) create() (*pb.HybridVsock, error) {
+func (s netnsSandbox) create(e *pb.Endpoint) error {
 	backend := &pb.HybridVsock{File: "v.sock"}
 
 	if err := run("ip", "netns", "add", s.name); err != nil {
-		return nil, err
+		return err
 	}
 	if err := os.MkdirAll(filepath.Dir(s.hostsFile()), 0o755); err != nil {
-		return nil, err
+		return err
 	}
 	if err := makeDir(s.linkDir(), account{uid: 0, gid: relayUID}, 0o770); err != nil {
-		return nil, err
+		return err
 	}
 
 	// This takes the place of the VMM's vsock device. Like Kata's VMM, it runs as root.
@@ -55,20 +66,20 @@ func (s sandbox) create() (*pb.HybridVsock, error) {
 		mux = append(mux, "--host-port", strconv.Itoa(port))
 	}
 	if err := s.spawn(root, mux, nil); err != nil {
-		return nil, err
+		return err
 	}
 
+	e.Backend = &pb.Endpoint_Hybrid{Hybrid: backend}
+
 	source := fmt.Sprintf("unix:%s/guest_%d", s.linkDir(), pushPort)
-	return backend, s.spawn(root, []string{s.node.program("nova-init"), "--config", source}, nil)
+	return s.spawn(root, []string{s.node.program("nova-init"), "--config", source}, nil)
 }
 
-// startApp corresponds to CreateContainer and StartContainer.
-func (s sandbox) startApp(command, env []string) error {
+func (s netnsSandbox) startApp(command, env []string) error {
 	return s.spawn(account{uid: appUID, gid: appUID}, command, env)
 }
 
-// watch reports the exit of any of the sandbox's programs.
-func (s sandbox) watch(ctx context.Context, report context.CancelCauseFunc) {
+func (s netnsSandbox) watch(ctx context.Context, report context.CancelCauseFunc) {
 	for ctx.Err() == nil {
 		if _, err := os.Stat(s.exitFile()); err == nil {
 			report(fmt.Errorf("the sandbox has exited; see %s", s.logFile()))
@@ -77,8 +88,7 @@ func (s sandbox) watch(ctx context.Context, report context.CancelCauseFunc) {
 	}
 }
 
-// destroy corresponds to StopPodSandbox and RemovePodSandbox.
-func (s sandbox) destroy() error {
+func (s netnsSandbox) destroy() error {
 	if _, err := os.Stat(filepath.Join("/run/netns", s.name)); errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
@@ -115,7 +125,7 @@ func (s sandbox) destroy() error {
 }
 
 // spawn starts a program that outlives the agent. A shell records its exit.
-func (s sandbox) spawn(user account, command, env []string) error {
+func (s netnsSandbox) spawn(user account, command, env []string) error {
 	logFile, err := os.OpenFile(s.logFile(), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
 	if err != nil {
 		return err
@@ -140,13 +150,13 @@ func (s sandbox) spawn(user account, command, env []string) error {
 	return nil
 }
 
-// link returns the "link" of guest.json. In a VM, it is {"vsock": {"host_cid": 2}}.
-func (s sandbox) link() object {
-	return object{"unix": object{"dir": s.linkDir()}}
+func (s netnsSandbox) guestSettings() object {
+	link := object{"unix": object{"dir": s.linkDir()}}
+	return object{"link": link, "framed": true, "hosts_file": s.hostsFile()}
 }
 
 // hostsFile is the file that `ip netns exec` mounts on /etc/hosts.
-func (s sandbox) hostsFile() string { return filepath.Join("/etc/netns", s.name, "hosts") }
-func (s sandbox) linkDir() string   { return filepath.Join(stateDir, s.name+".link") }
-func (s sandbox) exitFile() string  { return filepath.Join(stateDir, s.name+".exited") }
-func (s sandbox) logFile() string   { return filepath.Join(stateDir, s.name+".log") }
+func (s netnsSandbox) hostsFile() string { return filepath.Join("/etc/netns", s.name, "hosts") }
+func (s netnsSandbox) linkDir() string   { return filepath.Join(stateDir, s.name+".link") }
+func (s netnsSandbox) exitFile() string  { return filepath.Join(stateDir, s.name+".exited") }
+func (s netnsSandbox) logFile() string   { return filepath.Join(stateDir, s.name+".log") }

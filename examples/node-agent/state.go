@@ -28,6 +28,7 @@ var (
 type spec struct {
 	text               string
 	endpoint           *pb.Endpoint
+	image              string // empty for a pod without a VM
 	command            []string
 	deriveDependencies bool
 }
@@ -42,6 +43,7 @@ type savedPod struct {
 func parseSpec(uid, text string) (*spec, error) {
 	var file struct {
 		Endpoint           json.RawMessage `json:"endpoint"`
+		Image              string          `json:"image"`
 		Command            []string        `json:"command"`
 		DeriveDependencies bool            `json:"derive_dependencies"`
 	}
@@ -69,11 +71,17 @@ func parseSpec(uid, text string) (*spec, error) {
 		return nil, errors.New("the agent sets the state and the backend")
 	case e.Isolation != "shared":
 		return nil, errors.New(`isolation must be "shared": this agent starts no dedicated supervisors`)
+	case file.Image != "" && *criSocket == "":
+		return nil, errors.New("a pod with an image runs under Kata, so the agent needs -cri")
+	case file.Image == "" && *criSocket != "":
+		return nil, errors.New("image is required with -cri, because the pod would run outside a VM")
+	case file.Image != "" && e.ImageDigest != "":
+		return nil, errors.New("remove image_digest: this agent applies no syscall profiles under Kata")
 	case len(file.Command) == 0:
 		return nil, errors.New("command is required")
 	}
 
-	s := &spec{text: text, endpoint: e, command: file.Command, deriveDependencies: file.DeriveDependencies}
+	s := &spec{text: text, endpoint: e, image: file.Image, command: file.Command, deriveDependencies: file.DeriveDependencies}
 	return s, nil
 }
 

@@ -13,7 +13,7 @@ use crate::source::root;
 /// Ends a scenario that waits forever, as the guide's loops would.
 pub(crate) const TIMEOUT_SECONDS: &str = "600";
 const GUIDE_DIR: &str = "share/doc/nova-runtime/docs/node";
-const GUIDES: [&str; 2] = ["protocol.md", "identity.md"];
+const GUIDES: [&str; 3] = ["protocol.md", "identity.md", "kata.md"];
 const SCRIPTS: &str = "tests/e2e/tests/platform";
 
 #[test]
@@ -95,7 +95,7 @@ fn run_scenario(name: &str) {
     run(&mut host);
 }
 
-fn installation() -> PathBuf {
+pub(crate) fn installation() -> PathBuf {
     std::env::var_os("NOVA_INSTALLATION").expect("run this through `cargo xtask test`").into()
 }
 

@@ -1,4 +1,4 @@
-# Sourced by each scenario. guide.sh has a function for each section of docs/node/{protocol,identity}.md.
+# Sourced by each scenario. guide.sh has a function for each section of docs/node/{protocol,identity,kata}.md.
 set -Eeuo pipefail
 
 scenarios=$(dirname "$0")
