@@ -52,6 +52,35 @@ jobs:
       - uses: ./.github/actions/prepare-container
       - run: .ci/run --all --group ${{ matrix.group }}
 
+  kata:
+    name: kata
+    # These runners have KVM, so the node needs no VM.
+    runs-on: ubuntu-24.04
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
+    timeout-minutes: 240
+    env:
+      KATA_VERSION: 4.1.0
+      NOVA_KATA_DIR: /var/tmp/kata/opt/kata
+      NOVA_KATA_DIRECT: "1"
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/prepare-container
+      - name: Unpack Kata's release
+        shell: bash
+        run: |
+          apt-get update && apt-get install --yes zstd
+          mkdir /var/tmp/kata
+          release=https://github.com/kata-containers/kata-containers/releases/download/$KATA_VERSION
+          for name in kata-static kata-go-static; do
+            curl --fail --silent --show-error --location "$release/$name-$KATA_VERSION-amd64.tar.zst" |
+              tar --extract --zstd --directory /var/tmp/kata --exclude '*nvidia*' --exclude '*confidential*'
+          done
+      - run: .ci/run --all --group kata
+
   fuzz:
     name: Advisories, doctests and fuzzing
     runs-on: ubuntu-24.04

@@ -8,6 +8,8 @@
 #   PACKAGES  directory with the required Debian packages, unpacked
 #   PLUGINS   one-node: directory with additional CNI plugins
 #   NETWORK   one-node: CNI configuration list for the pod network
+#   KATA      two-nodes: a Kata installation, which node-1 gets as /opt/kata
+#   VM_IMAGE  two-nodes: runs node-1 in a VM from this image, with clocks that are SLOWDOWN times slower; see vm.sh
 set -euo pipefail
 script_dir=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
 tmp_dir=${TMPDIR:-/tmp}
@@ -98,7 +100,7 @@ wait_for_machines() {
   local machine status
   for machine in "${machines[@]}"; do
     until [[ -s $STATE/$machine/$1 ]]; do
-      if (($(jobs -rp | wc -l) < ${#machines[@]})) || ((SECONDS > 300)); then
+      if (($(jobs -rp | wc -l) < ${#machines[@]})) || ((SECONDS > 300 * ${SLOWDOWN:-1})); then
         tail -n 15 "$STATE"/*/log/* >&2
         exit 1
       fi
@@ -111,7 +113,7 @@ wait_for_machines() {
 }
 
 boot() {
-  local machine pids=()
+  local machine init pids=()
   for machine in "${machines[@]}"; do
     if [[ $machine != control ]]; then
       make_cgroups "$CGROUP"
@@ -119,9 +121,11 @@ boot() {
     fi
     mkdir -p "$STATE/$machine/log"
     rm -f "$STATE/$machine"/{pid,ready}
+    init=("$script_dir/machine.sh" "$machine")
+    if [[ $machine == node-1 && -n ${VM_IMAGE:-} ]]; then init=("$script_dir/vm.sh" start); fi
     # If this script is killed, the machine dies with it and the next run cleans up.
     setpriv --pdeathsig KILL unshare --mount --pid --fork --kill-child --net --uts --ipc \
-      "$script_dir/machine.sh" "$machine" </dev/null >"$STATE/$machine/log/init" 2>&1 &
+      "${init[@]}" </dev/null >"$STATE/$machine/log/init" 2>&1 &
     launchers[$machine]=$!
   done
   wait_for_machines pid

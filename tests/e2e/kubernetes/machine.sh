@@ -83,6 +83,7 @@ if [[ $machine != control ]]; then mount_cgroups; fi
 mount_disk
 install_programs
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
+if [[ $machine == node-1 && -n ${KATA:-} ]]; then install_kata; fi
 export KUBECONFIG=/run/kubernetes/admin.kubeconfig HOME=/run/kubernetes
 unset {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY
 mkdir /run/kubernetes

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use anyhow::Context;
 
-use super::prerequisites::HostRequirement::{self, Root, UserNamespaces};
+use super::prerequisites::HostRequirement::{self, Kata, Root, UserNamespaces};
 use super::prerequisites::{Prerequisite, Tier};
 use crate::tools::ToolSet::{
     self, Agents, Arm64, Cluster, Collector, Dist, Docker, Images, Installation, Interop, Kubernetes, Kvm, Lab,
@@ -40,6 +40,7 @@ pub(super) const SUITES: &[Group] = &[
     suite("containment", Tier::All, &[Root], &[Namespaces, Lab, Microvm]),
     suite("node-vm",     Tier::All, &[Root], &[Namespaces, Lab, Microvm]),
     suite("two-nodes",   Tier::All, &[Root], &[Namespaces, Lab, Interop, Spire, Kubernetes, Cluster]),
+    suite("kata",        Tier::All, &[Root, Kata], &[Namespaces, Lab, Interop, Microvm, Nova, Installation, Kubernetes, Cluster, Kvm]),
     suite("package",     Tier::All, &[Root, UserNamespaces], &[Namespaces, Lab, Microvm, Nova, Dist, Systemd, Installation, Collector]),
     suite("platform",    Tier::All, &[Root], &[Namespaces, Lab, Interop, Microvm, Nova, Spire, Switch, Installation]),
     suite("kvm",         Tier::All, &[Root], &[Microvm, Nova, Kvm]),

@@ -301,12 +301,13 @@ fn other_builds(selected: &[&Test], cargo_args: &[&str]) -> anyhow::Result<Stage
         stage.previous = previous::build()?;
     }
 
-    if has("two-nodes") || has("package") || needs_installation {
+    let needs_images = has("two-nodes") || has("kata");
+    if needs_images || has("package") || needs_installation {
         // With `--tests`, the features are those of the first build, so only the missing programs are compiled.
         report::build("building the programs", paths::cargo().args(["build", "--bins", "--tests"]).args(cargo_args))?;
     }
 
-    if has("two-nodes") {
+    if needs_images {
         images::pack("dev", "test", stage.images.insert(paths::work_dir("images")?))?;
     }
     if has("package") {
@@ -396,7 +397,9 @@ mod tests {
     fn every_slow_group_has_nightly_job() -> anyhow::Result<()> {
         let workflow = std::fs::read_to_string(paths::root().join(".github/workflows/nightly.yml"))?;
         for group in Group::all().filter(|group| group.needs.tier == Tier::All) {
-            assert!(workflow.contains(&format!(" - {}\n", group.name)), "add {} to nightly.yml", group.name);
+            let has_job =
+                [" -", " --group"].iter().any(|prefix| workflow.contains(&format!("{prefix} {}\n", group.name)));
+            assert!(has_job, "add {} to nightly.yml", group.name);
         }
         Ok(())
     }

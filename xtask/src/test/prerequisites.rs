@@ -1,10 +1,11 @@
 //! The prerequisites of tests. A test declares them with `#[ignore = "needs A, B and C"]`.
 
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, ensure};
 
-use self::HostRequirement::{InitialNetwork, Linux, Root, UserNamespaces};
+use self::HostRequirement::{InitialNetwork, Kata, Linux, Root, UserNamespaces};
 use crate::tools::ToolSet::{self, Installation, Interop, Kubernetes, Lab, Microvm, Namespaces, Nova, Registry, Spire};
 use crate::{report, setup};
 
@@ -34,6 +35,8 @@ pub(crate) enum HostRequirement {
     InitialNetwork,
     /// Minimum kernel version.
     Linux(u32, u32),
+    /// An installation of Kata Containers with both shims. No package registry has one.
+    Kata,
 }
 
 /// The names that a test may use.
@@ -108,7 +111,20 @@ impl HostRequirement {
                 let version = release.split(|c: char| !c.is_ascii_digit()).map_while(|part| part.parse::<u32>().ok());
                 ensure!(version.ge([major, minor]), "needs Linux {major}.{minor}");
             }
+            Kata => check_kata()?,
         }
         Ok(())
     }
+}
+
+fn check_kata() -> anyhow::Result<()> {
+    let dir = std::env::var_os("NOVA_KATA_DIR").context("needs Kata; set NOVA_KATA_DIR to its opt/kata")?;
+    let dir = Path::new(&dir);
+    ensure!(dir.is_absolute(), "needs an absolute path in NOVA_KATA_DIR");
+
+    for (shim_dir, tarball) in [("runtime-rs/bin", "kata-static"), ("bin", "kata-go-static")] {
+        let shim = dir.join(shim_dir).join("containerd-shim-kata-v2");
+        ensure!(shim.exists(), "needs {}, from the tarball {tarball}", shim.display());
+    }
+    Ok(())
 }

@@ -9,6 +9,7 @@
 //! clean up. Clusters are independent, so a test can run several.
 
 mod chart;
+mod kata;
 mod manifests;
 mod pods;
 mod programs;
@@ -28,6 +29,7 @@ use crate::lab::spawn::run;
 use crate::lab::wait_for;
 
 pub use self::chart::{CHART, NAMESPACE};
+pub use self::kata::{KataNode, scaled};
 
 /// The node of a one-node cluster.
 pub const NODE_NAME: &str = "node-1";
@@ -48,6 +50,8 @@ pub struct Cluster {
     init_pids: Vec<String>,
     /// Directory of this build's binaries.
     bins: PathBuf,
+    /// Set if the first node has Kata.
+    kata: Option<KataNode>,
 }
 
 struct Launcher {
@@ -56,9 +60,9 @@ struct Launcher {
     stdout: BufReader<ChildStdout>,
 }
 
-/// Polls `probe` until it succeeds, for at most [`TIMEOUT`].
+/// Polls `probe` until it succeeds, for at most [`TIMEOUT`] on the slowest node's clock.
 pub fn wait_until<T>(description: &str, mut probe: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    wait_for(description, TIMEOUT, || probe().inspect_err(|_| std::thread::sleep(POLL_INTERVAL)))
+    wait_for(description, scaled(TIMEOUT), || probe().inspect_err(|_| std::thread::sleep(scaled(POLL_INTERVAL))))
 }
 
 impl Cluster {
@@ -76,14 +80,13 @@ impl Cluster {
 
     /// Starts a complete cluster: a control plane and two nodes with containerd 2, kube-proxy and CoreDNS.
     pub fn two_nodes(stage: &Artifacts) -> anyhow::Result<Self> {
-        let tools = tools(stage)?;
-        Self::start(stage, &mut launch_command("two-nodes", tools, &tools.cluster_programs)?)
+        Self::start(stage, &mut two_nodes_command(stage)?)
     }
 
     /// Uses a running cluster, given the PIDs that `cluster.sh` printed. Dropping the value leaves it running.
     pub fn attach(stage: &Artifacts, init_pids: &str) -> Self {
         let init_pids = init_pids.split_whitespace().map(str::to_owned).collect();
-        Self { launcher: None, init_pids, bins: stage.bins.clone() }
+        Self { launcher: None, init_pids, bins: stage.bins.clone(), kata: None }
     }
 
     fn start(stage: &Artifacts, command: &mut Command) -> anyhow::Result<Self> {
@@ -92,7 +95,7 @@ impl Cluster {
         let mut process = command.spawn().context("tests/e2e/kubernetes/cluster.sh")?;
         let (stdin, stdout) = process.stdin.take().zip(process.stdout.take()).context("cluster.sh has no pipes")?;
         let launcher = Some(Launcher { process, stdin, stdout: BufReader::new(stdout) });
-        let mut cluster = Self { launcher, init_pids: Vec::new(), bins: stage.bins.clone() };
+        let mut cluster = Self { launcher, init_pids: Vec::new(), bins: stage.bins.clone(), kata: None };
         cluster.wait_ready()?;
         Ok(cluster)
     }
@@ -137,7 +140,12 @@ impl Cluster {
     pub fn on(&self, machine: &str, script: &str) -> anyhow::Result<String> {
         let pid = ["control"].iter().chain(&NODES).zip(&self.init_pids).find(|(name, _)| **name == machine);
         let (_, pid) = pid.with_context(|| format!("the cluster has no machine {machine}"))?;
-        output(enter(pid, "bash").args(["-euo", "pipefail", "-c", script]))
+
+        let mut command = enter(pid, "env");
+        if machine == NODE_NAME && self.kata.as_ref().is_some_and(KataNode::is_vm) {
+            command.arg(scripts_dir().join("vm.sh")).arg("run");
+        }
+        output(command.args(["bash", "-euo", "pipefail", "-c", script]))
     }
 
     /// Translates a path on the control plane to one that the test can open.
@@ -197,8 +205,14 @@ fn tools(stage: &Artifacts) -> anyhow::Result<&KubernetesTools> {
     stage.kubernetes.as_ref().context("Kubernetes is not installed; run `cargo xtask test --ci`")
 }
 
+fn two_nodes_command(stage: &Artifacts) -> anyhow::Result<Command> {
+    let tools = tools(stage)?;
+    launch_command("two-nodes", tools, &tools.cluster_programs)
+}
+
 fn launch_command(topology: &str, tools: &KubernetesTools, more_programs: &[PathBuf]) -> anyhow::Result<Command> {
     let mut command = Command::new(scripts_dir().join("cluster.sh"));
+    command.env_remove("KATA").env_remove("VM_IMAGE");
     command.env("TOPOLOGY", topology).env("PACKAGES", &tools.packages);
     command.env("PROGRAMS", std::env::join_paths(tools.programs.iter().chain(more_programs))?);
     Ok(command)

@@ -2,12 +2,14 @@
 
 use std::ffi::OsStr;
 use std::io::{Seek, Write};
+use std::time::Duration;
 
 use anyhow::ensure;
 use serde_json::Value;
 
-use super::{Cluster, output, wait_until};
+use super::{Cluster, output, scaled, wait_until};
 
+const WAIT_TIMEOUT: Duration = Duration::from_mins(5);
 const COMPONENT_FLAGS: [&str; 3] =
     ["--kubeconfig=/run/kubernetes/admin.kubeconfig", "--leader-elect=false", "--secure-port=0"];
 
@@ -28,6 +30,11 @@ impl Cluster {
         file.write_all(input.as_bytes())?;
         file.rewind()?;
         output(self.command("kubectl").args(args.split_whitespace()).stdin(file))
+    }
+
+    /// Runs a kubectl command that waits, such as `wait` or `rollout status`, with a generous timeout.
+    pub fn kubectl_wait(&self, args: &str) -> anyhow::Result<()> {
+        self.kubectl(&format!("{args} --timeout={}s", scaled(WAIT_TIMEOUT).as_secs())).map(drop)
     }
 
     /// Runs `kubectl get` and returns the object or list.

@@ -27,6 +27,12 @@ pub(crate) fn build(name: &str, script: &Path, depends: &str, arch: &str) -> Pat
     image
 }
 
+/// Returns the image of the emulated host with KVM, which `tests/local/kvm/boot.sh` runs.
+pub(crate) fn kvm_host() -> PathBuf {
+    let script = workspace_root().join("tests/e2e/tests/local/kvm/image.sh");
+    build("kvm-host", &script, &declared_dependencies(), "amd64")
+}
+
 /// Returns the `Depends` field of the package's manifest, for hosts that install nova without the package.
 pub(crate) fn declared_dependencies() -> String {
     let manifest = fs::read_to_string(workspace_root().join("deploy/debian/manifest.toml")).unwrap();

@@ -52,7 +52,10 @@ pub(super) fn isolate_dedicated_pods(cluster: &Cluster) -> anyhow::Result<()> {
         let clients = [("client-0", NODES[0], "dedicated"), ("client-1", NODES[1], "shared")];
         for (name, node, isolation) in clients {
             site.pod(name, node, isolation, &format!("{FIRST_CALLS}; sleep 1000"))?;
-            site.expect_first_calls(name)?;
+
+            // An emulated node may learn of a client on the other node only after its first call.
+            let is_comparable = cluster.class_nodes().contains(&node);
+            if is_comparable { site.expect_first_calls(name) } else { site.wait_for_call(name) }?;
         }
 
         let shared = in_agent(cluster, NODES[0], "nova-supervisor endpoints --json")?;
@@ -199,10 +202,22 @@ impl<'a> Site<'a> {
         isolation: &str,
         check: impl FnOnce(&Self) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
+        Self::run_empty(cluster, namespace, |site| {
+            site.start_server(isolation)?;
+            check(site)
+        })
+    }
+
+    /// Like [`Self::run`], without the server.
+    pub(super) fn run_empty(
+        cluster: &'a Cluster,
+        namespace: &'static str,
+        check: impl FnOnce(&Self) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
         let site = Self { cluster, namespace };
         cluster.kubectl(&format!("create namespace {namespace}"))?;
 
-        let result = site.start_server(isolation).and_then(|()| check(&site));
+        let result = check(&site);
         if result.is_err() {
             // The Events say why a pod does not start, and are deleted with the namespace.
             let events = cluster.kubectl(&format!("events -n {namespace} --types=Warning"));
@@ -248,7 +263,7 @@ impl<'a> Site<'a> {
         let metadata = json!({"name": name, "labels": {"app": name}, "annotations": {"nova.io/isolation": isolation}});
 
         let spec = json!({
-            "runtimeClassName": "nova-runc", "serviceAccountName": name, "nodeName": node,
+            "runtimeClassName": self.cluster.class_on(node), "serviceAccountName": name, "nodeName": node,
             "restartPolicy": "OnFailure", "terminationGracePeriodSeconds": 1,
             "containers": [{"name": "main", "image": "localhost/busybox:1", "command": ["sh", "-c", script]}],
         });
@@ -268,6 +283,14 @@ impl<'a> Site<'a> {
         })?;
         ensure!(log == "hello\n".repeat(4), "{pod}: {log}");
         Ok(())
+    }
+
+    pub(super) fn wait_for_call(&self, pod: &str) -> anyhow::Result<()> {
+        wait_until("the server responds", || {
+            let response = self.cluster.exec(self.namespace, pod, "wget -q -O - http://server")?;
+            ensure!(response == "hello\n", "{pod}: {response}");
+            Ok(())
+        })
     }
 
     /// Waits until a pod runs with this generation, and returns its entry in `nova-agent status`.

@@ -11,6 +11,7 @@ mod connections;
 mod disruptions;
 mod engine;
 mod gitops;
+mod kata;
 mod lifecycle;
 mod migration;
 mod outside;
@@ -35,7 +36,7 @@ mod vsock;
 use std::time::Instant;
 
 use anyhow::{Context, ensure};
-use nova_e2e::kubernetes::{Cluster, NAMESPACE};
+use nova_e2e::kubernetes::{Cluster, KataNode, NAMESPACE};
 use nova_e2e::lab::artifacts::Artifacts;
 
 use crate::scenario::check_all;
@@ -93,15 +94,22 @@ const STEPS: &[(&str, Step)] = &[
 #[test]
 #[ignore = "two-nodes: needs root, Kubernetes, containerd 2 and the images"]
 fn chart_runs_applications() -> anyhow::Result<()> {
+    run_test(STEPS, None)
+}
+
+/// Runs the steps, or those in `NOVA_STEPS`, on a new cluster or on the one in `NOVA_CLUSTER`.
+fn run_test(steps: &[(&str, Step)], kata: Option<KataNode>) -> anyhow::Result<()> {
     let stage = Artifacts::from_env()?;
-    let all: Vec<_> = STEPS.iter().map(|(name, _)| *name).collect();
+    let all: Vec<_> = steps.iter().map(|(name, _)| *name).collect();
     let selection = std::env::var("NOVA_STEPS").unwrap_or_else(|_| all.join(","));
-    let step = |name| STEPS.iter().find(|step| step.0 == name).with_context(|| format!("{name} is not in {all:?}"));
+    let step = |name| steps.iter().find(|step| step.0 == name).with_context(|| format!("{name} is not in {all:?}"));
     let steps = selection.split(',').map(step).collect::<anyhow::Result<Vec<_>>>()?;
 
-    let cluster = match std::env::var("NOVA_CLUSTER") {
-        Ok(init_pids) => Cluster::attach(&stage, &init_pids),
-        Err(_) => Cluster::two_nodes(&stage)?,
+    let cluster = match (std::env::var("NOVA_CLUSTER"), kata) {
+        (Ok(init_pids), None) => Cluster::attach(&stage, &init_pids),
+        (Ok(init_pids), Some(node)) => Cluster::attach(&stage, &init_pids).with_kata(node),
+        (Err(_), None) => Cluster::two_nodes(&stage)?,
+        (Err(_), Some(node)) => Cluster::two_nodes_with_kata(&stage, node)?,
     };
 
     println!("NOVA_CLUSTER='{}'", cluster.init_pids());
@@ -147,7 +155,12 @@ fn describe(cluster: &Cluster) -> String {
 
 /// Waits until a Deployment or DaemonSet has replaced all its pods.
 fn wait_rollout(cluster: &Cluster, namespace: &str, object: &str) -> anyhow::Result<()> {
-    cluster.kubectl(&format!("rollout status -n {namespace} {object} --timeout=5m")).map(drop)
+    cluster.kubectl_wait(&format!("rollout status -n {namespace} {object}"))
+}
+
+/// Gives manifests that name the class `nova` the class under test.
+fn with_class(cluster: &Cluster, manifests: &str) -> String {
+    manifests.replace("runtimeClassName: nova\n", &format!("runtimeClassName: {}\n", cluster.class()))
 }
 
 /// Returns the words of a JSONPath expression, evaluated on the result of `kubectl get`.

@@ -15,7 +15,7 @@ const CONTROL_IP: &str = "10.88.0.1";
 const OTHER_IP: &str = "10.88.0.12";
 
 pub(super) fn exchange_traffic(cluster: &Cluster) -> anyhow::Result<()> {
-    Site::run(cluster, NAMESPACE, "shared", |site| {
+    Site::run_empty(cluster, NAMESPACE, |site| {
         deploy(site)?;
 
         let address = cluster.exec(NAMESPACE, POD, "printf %s $NOVA_WORKLOAD_IP")?;
@@ -42,13 +42,13 @@ fn deploy(site: &Site<'_>) -> anyhow::Result<()> {
 
     let ports = json!([{"port": 8080, "mode": "tcp"}, {"port": 8081, "mode": "tls"}]);
     let spec = json!({
-        "runtimeClassName": "nova-runc", "serviceAccountName": POD, "nodeName": NODES[0],
+        "runtimeClassName": site.cluster.class(), "serviceAccountName": POD, "nodeName": NODES[0],
         "terminationGracePeriodSeconds": 1,
         "containers": [{"name": "main", "image": IMAGE, "command": ["sh", "-c", SERVER]}],
     });
     site.cluster.kubectl(&format!("create serviceaccount {POD} -n {NAMESPACE}"))?;
     site.apply("v1", "Pod", json!({"name": POD, "annotations": {"nova.io/ports": ports.to_string()}}), spec)?;
-    site.cluster.kubectl(&format!("wait -n {NAMESPACE} pod/{POD} --for=condition=Ready --timeout=5m")).map(drop)
+    site.cluster.kubectl_wait(&format!("wait -n {NAMESPACE} pod/{POD} --for=condition=Ready"))
 }
 
 fn admits_by_address(cluster: &Cluster, url: &str) -> anyhow::Result<()> {

@@ -1,7 +1,9 @@
 //! Installs, upgrades, tests and uninstalls the Helm release.
 
+use std::time::Duration;
+
 use anyhow::{Context, ensure};
-use nova_e2e::kubernetes::{Cluster, IMAGE, NAMESPACE, NODES, scripts_dir, wait_until};
+use nova_e2e::kubernetes::{Cluster, IMAGE, NAMESPACE, NODES, scaled, scripts_dir, wait_until};
 use nova_e2e::lab::artifacts::Artifacts;
 
 use super::sandboxes::HOST_SERVICE_VALUES;
@@ -17,6 +19,8 @@ const TEST_IMAGES: [(&str, &str); 7] = [
     ("etcd", "etcd"),
     ("prometheus", "$PROMETHEUS"),
 ];
+/// Helm's default.
+const HELM_TIMEOUT: Duration = Duration::from_mins(5);
 const IMAGES: [&str; 3] = ["nova-node", "nova-controller", "nova-uds-csi"];
 
 /// Prints everything on a node that an installation could change. Images and pod logs are the kubelet's to remove,
@@ -54,7 +58,11 @@ pub(super) fn install(cluster: &Cluster) -> anyhow::Result<()> {
     for (image, contents) in TEST_IMAGES {
         let contents =
             contents.replace("$CLIENTS", &format!("'{clients}'")).replace("$PROMETHEUS", &format!("'{prometheus}'"));
-        import(cluster, image, &format!("'{}/image.sh' {image} {contents}", scripts_dir().display()))?;
+        // The control plane builds it once, because a node may be emulated.
+        let archive = cluster.dir()?.join(format!("{image}.tar"));
+        cluster.on("control", &format!("'{}/image.sh' {image} {contents} >{archive:?}", scripts_dir().display()))?;
+        import(cluster, image, &format!("cat {archive:?}"))?;
+        cluster.on("control", &format!("rm {archive:?}"))?;
     }
 
     for node in NODES {
@@ -64,8 +72,15 @@ pub(super) fn install(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.install_chart(&format!("--set image.tag=test --set runc.enabled=true {HOST_SERVICE_VALUES}"))?;
     wait_ready(cluster)?;
 
+    if cluster.has_kata() {
+        cluster.kubectl_wait(r"wait node/node-1 --for=jsonpath={.metadata.labels.nova\.io/kata}=true")?;
+    }
+
     // A node without Kata must not listen on AF_VSOCK.
-    NODES.iter().try_for_each(|node| cluster.on(node, "! grep -r 'vsock = true' /run/nova/config").map(drop))
+    for node in NODES.into_iter().filter(|node| cluster.class_on(node) != "nova") {
+        cluster.on(node, "! grep -r 'vsock = true' /run/nova/config")?;
+    }
+    Ok(())
 }
 
 /// Returns the path of the Go test clients.
@@ -124,8 +139,10 @@ pub(super) fn upgrade(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 pub(super) fn run_helm_test(cluster: &Cluster) -> anyhow::Result<()> {
-    // The nodes have no Kata, so leave out the objects of the class `nova`.
-    let command = format!("helm test nova --namespace {NAMESPACE} --filter '!name=nova,!name=nova-memory' 2>&1");
+    let other = if cluster.has_kata() { "nova-runc" } else { "nova" };
+    let options =
+        format!("--filter '!name={other},!name={other}-memory' --timeout {}s", scaled(HELM_TIMEOUT).as_secs());
+    let command = format!("helm test nova --namespace {NAMESPACE} {options} 2>&1");
     let output = cluster.on("control", &command)?;
     ensure!(output.contains("Succeeded"), "the chart ran no test: {output}");
     ensure!(output.contains("the pod has survived"), "Helm does not show the logs, which hold the warnings: {output}");

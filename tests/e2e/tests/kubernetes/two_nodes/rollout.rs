@@ -4,7 +4,7 @@ use anyhow::{Context, ensure};
 use nova_e2e::kubernetes::{Cluster, wait_until};
 use serde_json::Value;
 
-use super::{query, wait_rollout};
+use super::{query, wait_rollout, with_class};
 
 const NAMESPACE: &str = "rollout";
 /// The client's containers.
@@ -17,8 +17,8 @@ pub(super) fn move_outside_clients(cluster: &Cluster) -> anyhow::Result<()> {
 }
 
 fn restart_under_load(cluster: &Cluster) -> anyhow::Result<()> {
-    cluster.apply(include_str!("apps/rollout.yaml"))?;
-    cluster.kubectl(&format!("wait -n {NAMESPACE} pod/client --for=condition=Ready --timeout=5m"))?;
+    cluster.apply(with_class(cluster, include_str!("apps/rollout.yaml")))?;
+    cluster.kubectl_wait(&format!("wait -n {NAMESPACE} pod/client --for=condition=Ready"))?;
     expect_only_successes(cluster)?;
 
     cluster.kubectl(&format!("rollout restart -n {NAMESPACE} deployment/web"))?;

@@ -33,8 +33,10 @@ pub(super) fn inject_credential(cluster: &Cluster) -> anyhow::Result<()> {
 
     Site::run(cluster, "inject", "shared", |site| {
         let clients = [("client-0", "shared"), ("client-1", "dedicated"), ("client-2", "shared")];
+        // The other node has only the server, unless the clients must run under Kata.
+        let [node, other_node] = if cluster.has_kata() { NODES } else { [NODES[1], NODES[0]] };
         for (name, isolation) in clients {
-            site.pod(name, NODES[1], isolation, &format!("{FIRST_CALLS}; sleep 1000"))?;
+            site.pod(name, node, isolation, &format!("{FIRST_CALLS}; sleep 1000"))?;
             site.expect_first_calls(name)?;
         }
 
@@ -68,13 +70,13 @@ pub(super) fn inject_credential(cluster: &Cluster) -> anyhow::Result<()> {
 
         expect("client-2", "HTTP/1.1 403")?;
         let files = |node| cluster.on(node, "find /run/nova -type f -name api | wc -l");
-        ensure!([files(NODES[0])?, files(NODES[1])?] == ["0\n", "2\n"], "the value is on the wrong nodes");
+        ensure!([files(other_node)?, files(node)?] == ["0\n", "2\n"], "the value is on the wrong nodes");
 
         cluster.kubectl("delete credential api")?;
         ["client-0", "client-1"].iter().try_for_each(|client| expect(client, "refused"))?;
 
         wait_until("the value has left the node", || {
-            ensure!(files(NODES[1])? == "0\n");
+            ensure!(files(node)? == "0\n");
             Ok(())
         })?;
 

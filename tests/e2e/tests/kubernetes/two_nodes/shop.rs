@@ -1,13 +1,13 @@
 //! The applications of `shop.yaml`, and their clients.
 
 use std::thread;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow, ensure};
 use nova_e2e::kubernetes::{Cluster, NODES, TIMEOUT, wait_until};
 use serde_json::json;
 
-use super::{query, wait_rollout};
+use super::{query, wait_rollout, with_class};
 
 pub(super) const SHOP: &str = "shop";
 /// The kinds of request in `shop.py`.
@@ -22,7 +22,7 @@ pub(super) struct ClientLogs(Vec<String>);
 impl ClientLogs {
     pub(super) fn read(cluster: &Cluster) -> anyhow::Result<Self> {
         let script = "cat \"$(ls -t /var/log/pods/shop_client-*/client/0.log | sed -n 1p)\"";
-        NODES.iter().map(|node| cluster.on(node, script)).collect::<Result<_, _>>().map(Self)
+        cluster.class_nodes().iter().map(|node| cluster.on(node, script)).collect::<Result<_, _>>().map(Self)
     }
 
     /// Waits until every client has made progress since these logs were read, and fails if any request has failed.
@@ -56,7 +56,8 @@ impl ClientLogs {
 
 /// Starts the servers and then the clients, whose first requests must already succeed.
 pub(super) fn deploy(cluster: &Cluster) -> anyhow::Result<()> {
-    let apply = |manifests: &str| cluster.kubectl_input(&format!("apply -n {SHOP} --filename=-"), manifests);
+    let command = format!("apply -n {SHOP} --filename=-");
+    let apply = |manifests: &str| cluster.kubectl_input(&command, &with_class(cluster, manifests));
     cluster.apply(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": SHOP}}))?;
     let data = json!({"shop.py": include_str!("apps/shop.py")});
     apply(&json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "shop"}, "data": data}).to_string())?;
@@ -82,7 +83,7 @@ pub(super) fn deploy(cluster: &Cluster) -> anyhow::Result<()> {
 pub(super) fn revoke_policy(cluster: &Cluster) -> anyhow::Result<()> {
     let before = ClientLogs::read(cluster)?;
     let clients = query(cluster, &format!("pods -n {SHOP} --selector=app=client"), ".items[*].metadata.name")?;
-    ensure!(clients.len() == NODES.len(), "clients: {clients:?}");
+    ensure!(clients.len() == cluster.class_nodes().len(), "clients: {clients:?}");
 
     let expect_status = |client: &str, expected: &str| {
         let status = cluster.exec(SHOP, client, "rm -f /tmp/allowed; python3 /app/shop.py status")?;
@@ -114,29 +115,35 @@ pub(super) fn revoke_policy(cluster: &Cluster) -> anyhow::Result<()> {
 
 /// Deletes the Policy and returns the time until each client's first 403.
 fn measure_revocation(cluster: &Cluster, clients: &[String]) -> anyhow::Result<Vec<Duration>> {
-    let script = &format!("timeout {} python3 /app/shop.py wait_denied", TIMEOUT.as_secs());
     thread::scope(|scope| {
-        let watchers: Vec<_> = clients.iter().map(|pod| scope.spawn(|| cluster.exec(SHOP, pod, script))).collect();
+        let watchers: Vec<_> = clients.iter().map(|pod| scope.spawn(|| wait_for_denial(cluster, pod))).collect();
         for client in clients {
             wait_until("the client is calling", || cluster.exec(SHOP, client, "test -e /tmp/allowed"))?;
         }
 
-        let start = SystemTime::now();
+        let start = Instant::now();
         cluster.request("DELETE", &format!("/apis/nova.io/v1alpha1/namespaces/{SHOP}/policies/reports"), None)?;
-        let outputs = watchers.into_iter().map(|watcher| watcher.join().unwrap());
 
-        let delay = |output: String| {
-            let time = output.trim().strip_prefix("403 ").with_context(|| format!("expected 403, got {output}"))?;
-            let denied = UNIX_EPOCH + Duration::from_secs_f64(time.parse()?);
-            denied.duration_since(start).context("a request was denied before the Policy was deleted")
-        };
-        outputs.map(|output| delay(output?)).collect()
+        let mut delays = Vec::new();
+        for watcher in watchers {
+            let delay = watcher.join().unwrap()?.checked_duration_since(start);
+            delays.push(delay.context("a request was denied before the Policy was deleted")?);
+        }
+        Ok(delays)
     })
+}
+
+/// Calls until the first 403, and returns its time. The clock of an emulated pod is of no use for that.
+fn wait_for_denial(cluster: &Cluster, client: &str) -> anyhow::Result<Instant> {
+    let status =
+        cluster.exec(SHOP, client, &format!("timeout {} python3 /app/shop.py wait_denied", TIMEOUT.as_secs()))?;
+    ensure!(status.trim() == "403", "expected 403, got {status}");
+    Ok(Instant::now())
 }
 
 pub(super) fn remove(cluster: &Cluster) -> anyhow::Result<()> {
     let restarts = query(cluster, &format!("pods -n {SHOP}"), "..restartCount")?;
-    cluster.kubectl(&format!("delete namespace {SHOP} --timeout=5m"))?;
+    cluster.kubectl_wait(&format!("delete namespace {SHOP}"))?;
     ensure!(restarts.iter().all(|count| count == "0"), "containers were restarted: {restarts:?}");
     Ok(())
 }

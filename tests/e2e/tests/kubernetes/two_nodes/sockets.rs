@@ -1,9 +1,10 @@
-//! Runs the examples of `docs/kubernetes/sockets.md`. Only the runtime class differs, because the nodes have no Kata.
+//! Runs the examples of `docs/kubernetes/sockets.md`. Without Kata, only the runtime class differs.
 
 use anyhow::{Context, ensure};
 use nova_e2e::kubernetes::{Cluster, NODES, scripts_dir, wait_until};
 
 use super::release::clients_binary;
+use super::with_class;
 
 const PAGE: &str = include_str!("../../../../../docs/kubernetes/sockets.md");
 const NAMESPACE: &str = "sockets";
@@ -46,7 +47,7 @@ fn follow_page(cluster: &Cluster) -> anyhow::Result<()> {
     for block in PAGE.split("```").skip(1).step_by(2) {
         match block.split_once('\n') {
             Some(("yaml", manifests)) => {
-                cluster.apply(manifests.replace("runtimeClassName: nova\n", "runtimeClassName: nova-runc\n"))?;
+                cluster.apply(with_class(cluster, manifests))?;
             }
             Some(("console", session)) => run_session(cluster, session)?,
             _ => anyhow::bail!("cannot run this example: {block}"),

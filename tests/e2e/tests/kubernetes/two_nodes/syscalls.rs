@@ -4,7 +4,7 @@ use anyhow::{Context, ensure};
 use nova_e2e::kubernetes::{Cluster, NAMESPACE, wait_until};
 use serde_json::json;
 
-use super::query;
+use super::{query, with_class};
 
 const CONFINED: &str = "confined";
 /// The syscalls that busybox needs in these pods, other than `mkdir`.
@@ -25,17 +25,21 @@ pub(super) fn enforce_profiles(cluster: &Cluster) -> anyhow::Result<()> {
 fn run_cases(cluster: &Cluster) -> anyhow::Result<()> {
     let busybox = add_profile(cluster, CONFINED, "busybox", &[])?;
     let curl = add_profile(cluster, CONFINED, "curl", &["mkdir", "mkdirat"])?;
-    let pods = include_str!("apps/syscalls.yaml").replace("BUSYBOX", &busybox).replace("CURL", &curl);
+    let pods =
+        with_class(cluster, include_str!("apps/syscalls.yaml")).replace("BUSYBOX", &busybox).replace("CURL", &curl);
     wait_until("the pods are admitted", || cluster.kubectl_input(&format!("apply -n {CONFINED} --filename=-"), &pods))?;
     containers_have_own_profiles(cluster)?;
     wait_for_event(cluster, "pair", "Denied exec of /usr/bin/curl")?;
     wait_for_event(cluster, "tagged", "not pinned by digest")?;
-    wait_for_event(cluster, "shadow", "is not nova's own")?;
+    // Under Kata, this is a known gap; see docs/reference/kubernetes/resources.md.
+    if !cluster.has_kata() {
+        wait_for_event(cluster, "shadow", "is not nova's own")?;
+    }
     exec_is_confined_or_refused(cluster, &busybox)?;
     calls_outlast_restarts(cluster)?;
     cluster.kubectl(&format!("label namespace {CONFINED} nova.io/require-syscall-profiles-"))?;
     wait_for_event(cluster, "tagged", "runs unconfined")?;
-    cluster.kubectl(&format!("wait -n {CONFINED} --for=condition=Ready pod/tagged --timeout=3m"))?;
+    cluster.kubectl_wait(&format!("wait -n {CONFINED} --for=condition=Ready pod/tagged"))?;
     cluster.kubectl(&format!("delete syscallprofile busybox -n {CONFINED}"))?;
     wait_for_log(cluster, "narrow", "exec 126").context("a deleted profile must fail closed").map(drop)
 }
@@ -68,7 +72,7 @@ pub(super) fn add_profile(
 }
 
 fn containers_have_own_profiles(cluster: &Cluster) -> anyhow::Result<()> {
-    cluster.kubectl(&format!("wait -n {CONFINED} --for=condition=Ready pod/pair --timeout=3m"))?;
+    cluster.kubectl_wait(&format!("wait -n {CONFINED} --for=condition=Ready pod/pair"))?;
     let narrow = wait_for_log(cluster, "narrow", "exec 0")?;
     ensure!(narrow.contains("'/tmp/app': Operation not permitted") && !narrow.contains("TICKET"), "{narrow}");
 

@@ -24,7 +24,8 @@ mv "tree/boot/vmlinuz-$release" vmlinuz
 ssh-keygen -q -t ed25519 -N '' -C nova-test -f key
 cp key.pub tree/etc/ssh/authorized_keys
 echo 'AuthorizedKeysFile /etc/ssh/authorized_keys' > tree/etc/ssh/sshd_config.d/test.conf
-printf '[Match]\nType=ether\nKind=!*\n[Network]\nAddress=10.0.2.15/24\n' > tree/etc/systemd/network/uplink.network
+# This is QEMU's address for the first NIC.
+printf '[Match]\nMACAddress=52:54:00:12:34:56\n[Network]\nAddress=10.0.2.15/24\n' > tree/etc/systemd/network/uplink.network
 echo kvm-host > tree/etc/hostname
 echo '127.0.0.1 localhost kvm-host' > tree/etc/hosts
 echo 'nameserver 10.0.2.3' > tree/etc/resolv.conf

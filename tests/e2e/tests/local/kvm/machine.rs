@@ -103,7 +103,7 @@ impl Machine {
     }
 
     fn boot(&mut self) {
-        let image = image::build("kvm-host", &script("image.sh"), &image::declared_dependencies(), "amd64");
+        let image = image::kvm_host();
         let port = free_port();
         let config = format!(
             "HostName 127.0.0.1\nPort {port}\nIdentityFile \"{}/key\"\nIdentitiesOnly yes\nBatchMode yes\n\

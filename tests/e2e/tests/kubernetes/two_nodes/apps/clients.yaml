@@ -6,7 +6,7 @@ spec:
   template:
     metadata: {labels: {app: client}}
     spec:
-      runtimeClassName: nova-runc
+      runtimeClassName: nova
       serviceAccountName: client
       containers:
         - name: client

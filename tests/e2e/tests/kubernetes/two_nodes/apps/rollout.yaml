@@ -18,12 +18,13 @@ apiVersion: apps/v1
 kind: Deployment
 metadata: {name: web, namespace: rollout}
 spec:
+  progressDeadlineSeconds: 3600
   selector: {matchLabels: {app: web}}
   strategy: {rollingUpdate: {maxUnavailable: 0}}
   template:
     metadata: {labels: {app: web}}
     spec:
-      runtimeClassName: nova-runc
+      runtimeClassName: nova
       serviceAccountName: web
       containers:
         - name: web

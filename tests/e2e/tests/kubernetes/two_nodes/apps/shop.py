@@ -83,7 +83,7 @@ def status():
 
 
 def wait_denied():
-    """Prints the first other status than 200 on one connection, and its time."""
+    """Prints the first other status than 200 on one connection."""
     connection = http.client.HTTPConnection("api", timeout=TIMEOUT)
     try:
         while (code := get_report(connection)) == 200:
@@ -93,7 +93,7 @@ def wait_denied():
         # Revocation aborts a request that is in flight.
         connection.close()
         code = get_report(connection)
-    print(code, time.time())
+    print(code)
 
 
 signal.signal(signal.SIGTERM, lambda *_: sys.exit())

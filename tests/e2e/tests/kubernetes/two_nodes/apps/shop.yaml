@@ -53,12 +53,13 @@ apiVersion: apps/v1
 kind: Deployment
 metadata: {name: web}
 spec:
+  progressDeadlineSeconds: 3600
   replicas: 2
   selector: {matchLabels: {app: web}}
   template:
     metadata: {labels: {app: web}}
     spec:
-      runtimeClassName: nova-runc
+      runtimeClassName: nova
       serviceAccountName: web
       securityContext: {runAsUser: 1000}
       topologySpreadConstraints:
@@ -81,12 +82,13 @@ apiVersion: apps/v1
 kind: Deployment
 metadata: {name: api}
 spec:
+  progressDeadlineSeconds: 3600
   replicas: 2
   selector: {matchLabels: {app: api}}
   template:
     metadata: {labels: {app: api}}
     spec:
-      runtimeClassName: nova-runc
+      runtimeClassName: nova
       serviceAccountName: api
       securityContext: {runAsUser: 1000}
       topologySpreadConstraints:
@@ -109,11 +111,12 @@ apiVersion: apps/v1
 kind: Deployment
 metadata: {name: redis}
 spec:
+  progressDeadlineSeconds: 3600
   selector: {matchLabels: {app: redis}}
   template:
     metadata: {labels: {app: redis}}
     spec:
-      runtimeClassName: nova-runc
+      runtimeClassName: nova
       serviceAccountName: redis
       containers:
         - name: redis

@@ -3,7 +3,7 @@ apiVersion: v1
 kind: Pod
 metadata: {name: pair}
 spec:
-  runtimeClassName: nova-runc
+  runtimeClassName: nova
   terminationGracePeriodSeconds: 1
   initContainers:
     - {name: init, image: BUSYBOX, command: [sh, -c, "! mkdir /tmp/init"]}
@@ -26,7 +26,7 @@ apiVersion: v1
 kind: Pod
 metadata: {name: shadow}
 spec:
-  runtimeClassName: nova-runc
+  runtimeClassName: nova
   restartPolicy: Never
   terminationGracePeriodSeconds: 1
   volumes: [{name: link, emptyDir: {}}, {name: programs, emptyDir: {}}]
@@ -44,6 +44,6 @@ apiVersion: v1
 kind: Pod
 metadata: {name: tagged}
 spec:
-  runtimeClassName: nova-runc
+  runtimeClassName: nova
   terminationGracePeriodSeconds: 1
   containers: [{name: app, image: "localhost/busybox:1"}]
