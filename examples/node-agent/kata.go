@@ -24,6 +24,8 @@ const (
 	// nameLabel identifies a pod's sandbox, also for the next agent.
 	nameLabel     = "novalet/name"
 	watchInterval = time.Second
+	// maxLogBytes keeps an app from filling /run. Without a kubelet, nothing rotates its log.
+	maxLogBytes = 1 << 20
 )
 
 // A kataSandbox is a Kata VM, which containerd starts through the CRI. See docs/node/kata.md.
@@ -97,7 +99,7 @@ func (s kataSandbox) startApp(command, env []string) error {
 		Linux: &cri.LinuxContainerConfig{SecurityContext: &cri.LinuxContainerSecurityContext{
 			RunAsUser:  &cri.Int64Value{Value: appUID},
 			NoNewPrivs: true,
-			// This profile denies AF_VSOCK.
+			// This profile denies AF_VSOCK, with gaps. docs/kubernetes/secure.md has a stricter one.
 			Seccomp: &cri.SecurityProfile{ProfileType: cri.SecurityProfile_RuntimeDefault},
 		}},
 	}
@@ -129,7 +131,14 @@ func (s kataSandbox) watch(ctx context.Context, report context.CancelCauseFunc) 
 
 		apps, err := s.runtime.ListContainers(ctx, request)
 		if err == nil && len(apps.Containers) > 0 {
-			report(fmt.Errorf("the app has exited; see %s/%s.log", stateDir, s.name))
+			report(fmt.Errorf("the app has exited; see %s", s.logFile()))
+		}
+
+		if info, err := os.Stat(s.logFile()); err == nil && info.Size() > maxLogBytes {
+			// containerd appends, so it continues at the start.
+			if err := os.Truncate(s.logFile(), 0); err != nil {
+				report(err)
+			}
 		}
 	}
 }
@@ -187,3 +196,4 @@ func (s kataSandbox) writeHostsFile(dependencies []*pb.Dependency) error {
 
 func (s kataSandbox) labels() map[string]string { return map[string]string{nameLabel: s.name} }
 func (s kataSandbox) hostsFile() string         { return filepath.Join(stateDir, s.name+".hosts") }
+func (s kataSandbox) logFile() string           { return filepath.Join(stateDir, s.name+".log") }

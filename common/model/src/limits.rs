@@ -73,7 +73,7 @@ settings! {
 impl Limits {
     /// Returns the default limits for a guest that has `memory_mib`, or `None` if it is large enough for the usual ones.
     ///
-    /// It gets one connection for each MiB. One that stalls holds up to 384 KiB in the relay and in the guest's kernel.
+    /// It gets one connection for each MiB. One that stalls holds about 320 KiB in the relay and in the guest's kernel.
     pub fn for_small_vm(memory_mib: u64) -> Option<Self> {
         let defaults = Self::default();
         let affordable = usize::try_from(memory_mib).ok()?;

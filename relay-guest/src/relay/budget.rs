@@ -3,11 +3,14 @@
 //! Each direction has a reserved share, so that egress cannot starve ingress or vice versa.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 /// Connections reserved for each direction, capped at a quarter of the total.
 const RESERVED: usize = 64;
+/// Time in which the listeners can accept their backlogs, between two waits for all permits.
+const BACKLOG_DELAY: Duration = Duration::from_millis(10);
 
 /// A connection limit shared by both directions.
 #[derive(Debug, Clone)]
@@ -16,6 +19,7 @@ pub(crate) struct ConnectionBudget {
     outbound: Arc<Semaphore>,
     inbound: Arc<Semaphore>,
     max: u32,
+    max_per_direction: usize,
     /// Has one receiver for each [`FlushGuard`].
     unflushed: watch::Sender<()>,
 }
@@ -37,12 +41,13 @@ pub(crate) struct ConnectionPermit {
 
 impl ConnectionBudget {
     pub(crate) fn new(max: usize) -> Self {
-        let direction = max - RESERVED.min(max / 4);
+        let max_per_direction = max - RESERVED.min(max / 4);
         Self {
             total: Arc::new(Semaphore::new(max)),
-            outbound: Arc::new(Semaphore::new(direction)),
-            inbound: Arc::new(Semaphore::new(direction)),
+            outbound: Arc::new(Semaphore::new(max_per_direction)),
+            inbound: Arc::new(Semaphore::new(max_per_direction)),
             max: u32::try_from(max).unwrap_or(u32::MAX),
+            max_per_direction,
             unflushed: watch::Sender::new(()),
         }
     }
@@ -56,9 +61,19 @@ impl ConnectionBudget {
         self.unflushed.closed().await;
     }
 
-    /// Waits until all connections have closed. Meanwhile, new ones get no permit.
+    /// Waits until all connections have closed, including those that had to wait for a permit.
     pub(crate) async fn idle(&self) {
-        let _ = self.total.acquire_many(self.max).await;
+        loop {
+            // The semaphore is fair, so new connections wait behind this request, and get their permits when it ends.
+            drop(self.total.acquire_many(self.max).await);
+
+            // A connection that waits for the total has the permit of its direction.
+            if self.outbound.available_permits() + self.inbound.available_permits() == 2 * self.max_per_direction {
+                return;
+            }
+
+            tokio::time::sleep(BACKLOG_DELAY).await;
+        }
     }
 
     /// Acquires a permit for a connection from the app to the host.
@@ -81,7 +96,10 @@ impl ConnectionBudget {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+
     use futures_util::FutureExt;
+    use tokio::time::timeout;
 
     use super::*;
 
@@ -94,6 +112,21 @@ mod tests {
         assert_eq!(inbound.len(), 64);
         drop(outbound);
         assert!(budget.outbound().now_or_never().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_waits_for_queued_connection() {
+        let budget = ConnectionBudget::new(1);
+        let first = budget.outbound().await;
+        let mut queued = pin!(budget.outbound());
+        let mut idle = pin!(budget.idle());
+        assert!(queued.as_mut().now_or_never().is_none() && idle.as_mut().now_or_never().is_none());
+
+        drop(first);
+        assert!(timeout(Duration::from_secs(1), idle.as_mut()).await.is_err());
+
+        drop(queued.await);
+        idle.await;
     }
 
     #[test]

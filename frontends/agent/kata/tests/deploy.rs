@@ -72,3 +72,13 @@ fn socket_rule_denies_vsock_with_any_high_bits() {
         assert_eq!([1, 2, 10, 16, 40].map(|family| allows(high | family)), [true, true, true, true, false]);
     }
 }
+
+#[test]
+fn runtime_class_has_overhead_of_chart() {
+    let values = fs::read_to_string(deploy_dir().join("../helm/nova/values.yaml")).unwrap();
+    let (_, kata) = values.split_once("\nkata:\n").unwrap();
+    let overhead = kata.lines().find_map(|line| line.strip_prefix("  overhead: ")).unwrap();
+
+    let class = fs::read_to_string(deploy_dir().join("runtimeclass.yaml")).unwrap();
+    assert!(class.contains(&format!("\noverhead:\n  podFixed: {overhead}\n")), "{class}");
+}

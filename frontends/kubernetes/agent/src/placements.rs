@@ -9,8 +9,8 @@ use std::sync::Arc;
 use nova_agent::guest::{Sandbox, SandboxKind};
 use nova_agent::{Agent, Placement};
 use nova_kube_api::node_config::NodeConfigSpec;
-use nova_model::Limits;
 use nova_model::spec::{PodSpec, SpecError, Validator};
+use nova_model::{Limits, RESERVED_RELAY_CONNECTIONS};
 use tokio::sync::watch;
 
 use crate::context::Context;
@@ -99,7 +99,7 @@ fn place(
         spec.isolation = Some(isolation.to_owned());
         spec.limits.clone_from(&running.spec().limits);
         validator = Validator::new(running.endpoint.workload.spiffe_id.trust_domain());
-    } else if pod.sandbox.kind == SandboxKind::Kata && !spec.limits.contains_key("max_connections") {
+    } else if pod.sandbox.kind == SandboxKind::Kata {
         fit_limits_to_vm(&mut spec, &pod.sandbox);
     }
 
@@ -108,7 +108,7 @@ fn place(
     Ok(placement)
 }
 
-/// Lowers the default connection limit, so that stalled connections cannot exhaust the pod's VM.
+/// Lowers the default connection limit and the relay's capacity to what the pod's VM can hold if they all stall.
 fn fit_limits_to_vm(spec: &mut PodSpec, sandbox: &Sandbox) {
     let memory_mib = match nova_kata::qemu::boot_memory_mib(sandbox.pid()) {
         Ok(memory_mib) => memory_mib,
@@ -118,10 +118,13 @@ fn fit_limits_to_vm(spec: &mut PodSpec, sandbox: &Sandbox) {
         }
     };
 
-    if let Some(limits) = Limits::for_small_vm(memory_mib) {
-        spec.limits.insert("max_connections".to_owned(), limits.max_connections.into());
-        spec.limits.insert("max_relay_connections".to_owned(), limits.wanted_relay_connections().into());
-    }
+    let Some(fitted) = Limits::for_small_vm(memory_mib) else { return };
+    let limit = spec.limits.entry("max_connections".to_owned()).or_insert(fitted.max_connections.into());
+
+    // The relay's usual capacity is too large for this VM, also if the pod has chosen its limit.
+    let needed = limit.as_u64().unwrap_or_default().max(fitted.max_connections as u64);
+    let capacity = needed.saturating_add(RESERVED_RELAY_CONNECTIONS as u64);
+    spec.limits.entry("max_relay_connections".to_owned()).or_insert(capacity.into());
 }
 
 #[cfg(test)]
@@ -156,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn only_default_limit_depends_on_vm_size() {
+    fn fits_limits_to_vm() {
         let qemu = Command::new("sh").args(["-c", "read _", "-m", "384M"]).stdin(Stdio::piped()).spawn();
         let qemu = KillOnDrop(qemu.unwrap());
         wait_until("the process has its arguments", || nova_kata::qemu::boot_memory_mib(qemu.0.id()).is_ok());
@@ -173,10 +176,14 @@ mod tests {
         // Otherwise every change of the NodeConfig would restart the guest.
         assert_eq!(join(&config, &sandboxes, &placements, &NODE).0, placements);
 
-        config.pods.get_mut("pod-a").unwrap().endpoint.limits.insert("max_connections".to_owned(), 2000.into());
-        let (placements, _) = join(&config, &sandboxes, &[], &NODE);
-        let limits = &placements[0].endpoint.limits;
-        assert_eq!((limits.max_connections, limits.wanted_relay_connections()), (2000, 2020));
+        for (chosen, relay) in [(100, 404), (500, 520), (2000, 2020)] {
+            let spec = &mut config.pods.get_mut("pod-a").unwrap().endpoint;
+            spec.limits.insert("max_connections".to_owned(), chosen.into());
+
+            let (placements, _) = join(&config, &sandboxes, &[], &NODE);
+            let limits = &placements[0].endpoint.limits;
+            assert_eq!((limits.max_connections, limits.wanted_relay_connections()), (chosen, relay));
+        }
     }
 
     #[test]
