@@ -80,8 +80,7 @@ impl HandshakeError {
 
     /// Returns the audit reason for an inbound connection that failed this way.
     ///
-    /// Outbound connections report certificate errors as [`Reason::UpstreamIdentity`] instead; see
-    /// [`is_certificate_error`](Self::is_certificate_error).
+    /// Outbound connections report certificate errors as [`Reason::UpstreamIdentity`] instead.
     pub fn reason(self) -> Reason {
         match self {
             Self::NoClientCert => Reason::NoClientCert,
@@ -100,14 +99,6 @@ impl HandshakeError {
             | Self::CaConstraint
             | Self::WrongIdentity => Reason::PeerUntrusted,
         }
-    }
-
-    /// Returns whether the peer's certificate was missing or rejected.
-    pub fn is_certificate_error(self) -> bool {
-        matches!(
-            self.reason(),
-            Reason::NoClientCert | Reason::PeerExpired | Reason::PeerRevoked | Reason::PeerUntrusted
-        )
     }
 
     /// Classifies an I/O error from a tokio-rustls handshake.

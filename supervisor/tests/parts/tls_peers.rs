@@ -221,7 +221,6 @@ async fn rejects_callee_with_wrong_id() {
     let server = MtlsServer::new(svid_cell(&own, "spiffe://nova.test/t/t/w/b"), &trust);
     let outcome = connect(&server, &workload_client(&svid_cell(&own, WORKLOAD_X), &trust, SERVICE_A)).await;
     assert_eq!(outcome.client, Err(HandshakeError::WrongIdentity));
-    assert!(HandshakeError::WrongIdentity.is_certificate_error());
 }
 
 #[tokio::test]
@@ -232,7 +231,7 @@ async fn rejects_callee_from_partner_ca() {
         let server = MtlsServer::new(svid_cell(&partner, claimed), &trust);
         let outcome = connect(&server, &workload_client(&svid_cell(&own, WORKLOAD_X), &trust, claimed)).await;
         let error = outcome.client.expect_err("callees must chain to the local bundle");
-        assert!(error.is_certificate_error(), "{claimed}: {error}");
+        assert_eq!(error.reason(), Reason::PeerUntrusted, "{claimed}: {error}");
     }
 }
 

@@ -76,16 +76,6 @@ fn standalone_example_runs_unprivileged() {
 
 #[test]
 #[ignore = "needs user namespaces and lab tools"]
-fn node_example_runs() {
-    let example = code_blocks(&read("examples/node/README.md"), "sh").concat();
-    // On a loaded machine a relay may not be listening yet, so curl retries.
-    let curl = "curl() { command curl --retry 6 --retry-connrefused \"$@\"; }";
-    let stdout = run_guide(&format!("{curl}\n{example}"));
-    assert!(stdout.contains("configuration is valid\n"), "{stdout}");
-}
-
-#[test]
-#[ignore = "needs user namespaces and lab tools"]
 fn node_tutorial_runs() {
     run_guide(&code_blocks(&read("docs/node/tutorial.md"), "sh").concat());
 }
@@ -172,7 +162,7 @@ fn documented_commands_exist() {
 
 #[test]
 fn documented_configs_parse() {
-    let example: toml::Table = read("examples/node/supervisor.toml").parse().unwrap();
+    let example: toml::Table = read("deploy/etc/supervisor-a.toml").parse().unwrap();
     let mut checked = 0;
     for (path, text) in markdown_files() {
         if !path.starts_with("docs/") {

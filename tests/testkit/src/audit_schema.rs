@@ -1,36 +1,31 @@
 //! Validates audit logs against the record types, and against `docs/schemas/audit.schema.json` with python-jsonschema.
 
+use std::collections::BTreeSet;
 use std::path::Path;
-use std::process::Command;
 
 use nova_audit::Record;
 use serde_json::{Value, json};
 
-use crate::workspace_root;
-
-const VALIDATE: &str = "
-import json, sys, jsonschema
-schema = json.load(open(sys.argv[1]))
-jsonschema.Draft202012Validator.check_schema(schema)
-validator, kinds = jsonschema.Draft202012Validator(schema), set()
-for record in map(json.loads, open(sys.argv[2])):
-    validator.validate(record)
-    assert not validator.is_valid({**record, 'unknown': 1}), record
-    kinds.add(record['kind'])
-print(*sorted(kinds), end='')
-";
+use crate::json_schema::{validate, with_unknown_key};
 
 /// Asserts that every line of `log` is a valid record, and that it has exactly these kinds, sorted and space-separated.
 #[track_caller]
 pub fn assert_matches_audit_schema(log: &Path, kinds: &str) {
+    let mut records: Vec<Value> = Vec::new();
     for line in std::fs::read_to_string(log).unwrap().lines() {
         assert_parses_without_loss(line);
+        records.push(serde_json::from_str(line).unwrap());
     }
 
-    let schema = workspace_root().join("docs/schemas/audit.schema.json");
-    let output = Command::new("/usr/bin/python3").args(["-c", VALIDATE]).arg(schema).arg(log).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    assert_eq!(String::from_utf8_lossy(&output.stdout), kinds);
+    for (record, error) in records.iter().zip(validate("audit", &records)) {
+        assert_eq!(error, None, "{record}");
+    }
+
+    let extended: Vec<_> = records.iter().map(|record| with_unknown_key(record, "")).collect();
+    assert!(validate("audit", &extended).iter().all(Option::is_some), "the schema accepts an unknown field");
+
+    let found: BTreeSet<_> = records.iter().map(|record| record["kind"].as_str().unwrap()).collect();
+    assert_eq!(Vec::from_iter(found).join(" "), kinds);
 }
 
 /// Asserts that [`Record`] holds every field of a line that a supervisor wrote.

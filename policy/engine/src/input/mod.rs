@@ -268,7 +268,7 @@ impl Input {
         })
     }
 
-    /// Returns the same request without token, upgrade, method override, content or supervisor features.
+    /// Returns the same request without token, upgrade, method override or content.
     pub fn without_extras(&self) -> Self {
         let Fields { phase, method, path, readings, .. } = self.0.clone();
         Self(Fields { phase, method, path, readings, ..self.connect().0 })

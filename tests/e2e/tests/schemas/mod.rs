@@ -16,20 +16,17 @@ use crate::examples::{code_blocks, first_cells, markdown_files};
 use crate::source::{document, root};
 
 /// The shipped samples of each schema.
-const SAMPLES: [(&str, &str); 15] = [
+const SAMPLES: [(&str, &str); 12] = [
     ("endpoints", "deploy/etc/placements.yaml"),
     ("endpoints", "examples/node-agent/demo/workloads.yaml"),
-    ("endpoints", "examples/node/endpoints.yaml"),
     ("endpoints", "examples/standalone/endpoints.yaml"),
     ("keys", "deploy/etc/keys.json"),
     ("relay", "examples/standalone/guest-a.json"),
     ("relay", "examples/standalone/guest-x.json"),
     ("rules", "examples/node-agent/demo/rules.yaml"),
-    ("rules", "examples/node/rules.yaml"),
     ("rules", "examples/standalone/rules.yaml"),
     ("supervisor", "deploy/etc/supervisor-a.toml"),
     ("supervisor", "deploy/etc/supervisor-b.toml"),
-    ("supervisor", "examples/node/supervisor.toml"),
     ("supervisor", "examples/standalone/supervisor.toml"),
     ("syscalls", "deploy/etc/syscalls.toml"),
 ];
