@@ -8,9 +8,11 @@ use nova_daemon::component::Component;
 use nova_daemon::metrics_server::MetricsServer;
 use nova_proto::admin::{Problem, ProblemCode};
 use nova_supervisor_config::{Config, IdentityConfig, Mode};
+use tokio::runtime::Handle;
 
 use super::monitors::{
-    AppSocketMonitor, AuditModeMonitor, CredentialMonitor, PodCaExpiryMonitor, SvidMonitor, TcpMigrationCheck,
+    AppSocketMonitor, AuditModeMonitor, CredentialMonitor, PodCaExpiryMonitor, SvidMonitor, TaskMonitor,
+    TcpMigrationCheck,
 };
 use super::traffic_metrics::TrafficMetrics;
 use super::worker::SharedState;
@@ -21,6 +23,7 @@ use crate::tls::web_roots_warning;
 pub(super) fn all(
     config: &Config,
     shared: &SharedState,
+    workers: &Workers,
     running: impl IntoIterator<Item = Arc<dyn Component>>,
 ) -> Vec<Arc<dyn Component>> {
     let inputs = &shared.inputs;
@@ -36,6 +39,7 @@ pub(super) fn all(
     components.push(Arc::new(TrafficMetrics::new(shared)));
     components.push(Arc::new(AppSocketMonitor { sockets: Arc::clone(&shared.links.sockets), endpoints: endpoints() }));
     components.push(Arc::new(AuditModeMonitor(Arc::clone(&shared.policy))));
+    components.push(Arc::new(TaskMonitor { control: Handle::current().metrics(), workers: workers.clone() }));
     components.extend(inputs.components());
     let source = Arc::clone(&inputs.identity);
     components.push(Arc::new(SvidMonitor { source, endpoints: endpoints(), max_ttl: config.trust.max_ttl }));

@@ -205,7 +205,7 @@ async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process:
 
     let metrics = components::metrics_server(config, &shared, &workers);
     let running = running.into_iter().chain(metrics.clone().map(|server| server as _));
-    let components = ComponentRegistry::new(components::all(config, &shared, running));
+    let components = ComponentRegistry::new(components::all(config, &shared, &workers, running));
     if let Some(server) = metrics {
         tokio::spawn(server.run(Arc::clone(&components)));
     }

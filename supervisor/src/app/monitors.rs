@@ -1,5 +1,5 @@
-//! Components that only report warnings and metrics: for SVIDs, CAs, credentials, app sockets, audit mode and kernel
-//! settings.
+//! Components that only report warnings and metrics: for SVIDs, CAs, credentials, app sockets, audit mode, tasks and
+//! kernel settings.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -12,6 +12,7 @@ use nova_identity::{CaExpiry, IdentitySource, PodCaIssuer, Svid};
 use nova_proto::admin::{Problem, ProblemCode};
 use nova_proto::phase::PhaseReason;
 use nova_proto::uds::UdsRejectReason;
+use tokio::runtime::RuntimeMetrics;
 
 use crate::control::delivery::is_mismatched;
 use crate::credentials::Credentials;
@@ -20,6 +21,7 @@ use crate::endpoint::table::EndpointTable;
 use crate::net::apps::AppSockets;
 use crate::net::listen::TCP_MIGRATE_REQ_PATH;
 use crate::policy::active::PolicyCell;
+use crate::proxy::accept::Workers;
 
 pub(super) struct SvidMonitor {
     pub(super) source: Arc<dyn IdentitySource>,
@@ -190,6 +192,24 @@ impl Component for AuditModeMonitor {
     fn collect_metrics(&self, snapshot: &mut MetricsSnapshot) {
         let help = "Tenants whose calls are allowed without a rule.";
         snapshot.gauge("nova_audit_mode_tenants", help, &[], self.tenants().len() as u64);
+    }
+}
+
+/// A component that counts Tokio's tasks, which no tool outside the process can see.
+pub(super) struct TaskMonitor {
+    /// The runtime of the control plane.
+    pub(super) control: RuntimeMetrics,
+    pub(super) workers: Workers,
+}
+
+impl Component for TaskMonitor {
+    fn name(&self) -> String {
+        "tasks".to_owned()
+    }
+
+    fn collect_metrics(&self, snapshot: &mut MetricsSnapshot) {
+        let count = self.control.num_alive_tasks() + self.workers.task_count();
+        snapshot.gauge("nova_tasks", "Asynchronous tasks on all threads.", &[], count as u64);
     }
 }
 

@@ -14,7 +14,7 @@ use nova_daemon::guest::GuestSocket;
 use nova_daemon::net::unix::UnixStream;
 use nova_daemon::pressure::{AcceptBackoff, AcceptPressure};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::runtime::{Builder, LocalOptions};
+use tokio::runtime::{Builder, LocalOptions, RuntimeMetrics};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::conn::write_batch;
@@ -111,6 +111,7 @@ enum Job {
 #[derive(Clone, Default)]
 pub struct Workers {
     threads: Arc<[mpsc::Sender<Job>]>,
+    runtimes: Arc<[RuntimeMetrics]>,
     next: Arc<AtomicUsize>,
     pressure: AcceptPressure,
 }
@@ -125,22 +126,30 @@ impl Workers {
         new_service: impl Fn() -> io::Result<S> + Clone + Send + 'static,
     ) -> io::Result<Self> {
         let mut threads = Vec::with_capacity(count);
+        let mut runtimes = Vec::with_capacity(count);
         for index in 0..count {
             let (jobs, queue) = mpsc::channel(JOB_QUEUE_CAPACITY);
             let (started, wait) = sync_channel(1);
             let new_service = new_service.clone();
             let thread = std::thread::Builder::new().name(format!("data-{index}"));
             thread.spawn(move || run(queue, new_service, &started))?;
-            wait.recv().map_err(|_| io::Error::other("a data-plane thread exited during startup"))??;
+
+            let runtime = wait.recv().map_err(|_| io::Error::other("a data-plane thread exited during startup"))??;
+            runtimes.push(runtime);
             threads.push(jobs);
         }
 
-        Ok(Self { threads: threads.into(), next: Arc::default(), pressure: AcceptPressure::default() })
+        Ok(Self { threads: threads.into(), runtimes: runtimes.into(), ..Self::default() })
     }
 
     /// Returns the number of threads. A port needs one listening socket for each.
     pub fn count(&self) -> usize {
         self.threads.len()
+    }
+
+    /// Returns the number of tasks on all threads.
+    pub(crate) fn task_count(&self) -> usize {
+        self.runtimes.iter().map(RuntimeMetrics::num_alive_tasks).sum()
     }
 
     /// Returns the resource pressure state shared by all accept loops.
@@ -209,7 +218,7 @@ impl Workers {
 fn run<S: Service>(
     mut queue: mpsc::Receiver<Job>,
     new_service: impl Fn() -> io::Result<S>,
-    started: &SyncSender<io::Result<()>>,
+    started: &SyncSender<io::Result<RuntimeMetrics>>,
 ) {
     let mut builder = Builder::new_current_thread();
     builder.enable_all().max_io_events_per_tick(MAX_IO_EVENTS);
@@ -229,7 +238,7 @@ fn run<S: Service>(
         };
 
         tokio::task::spawn_local(write_batch::run());
-        let _ = started.send(Ok(()));
+        let _ = started.send(Ok(runtime.metrics()));
 
         let mut tick = tokio::time::interval(TICK_INTERVAL);
         let mut idle_ticks = 0;
@@ -386,8 +395,7 @@ mod tests {
             }
         });
 
-        let workers =
-            Workers { threads: [first, second].into(), next: Arc::default(), pressure: AcceptPressure::default() };
+        let workers = Workers { threads: [first, second].into(), ..Workers::default() };
         assert!(tokio::time::timeout(Duration::from_secs(60), workers.are_alive()).await.is_err());
 
         drop(hanging);

@@ -94,6 +94,22 @@ fn exports_documented_metrics() {
 }
 
 #[test]
+fn counts_tasks_of_connections() {
+    const CONNECTIONS: u8 = 20;
+    let (node, address) = start(NodeOptions::default());
+    let tasks = || value(&address, "nova_tasks").unwrap();
+
+    let mut connections: Vec<_> = (0..CONNECTIONS).map(|_| node.connect_https()).collect();
+    for connection in &mut connections {
+        assert_eq!(connection.round_trip(ORDER).status, 200);
+    }
+    let busy = tasks();
+
+    drop(connections);
+    wait_until("the connections' tasks end", || tasks() <= busy - f64::from(CONNECTIONS / 2));
+}
+
+#[test]
 fn counts_outbound_handshake_failures() {
     let (node, address) = start(intercept::options());
     let _upstream = Upstream::https(&node.addr(80, 9443), &node.svid("b"));
