@@ -23,7 +23,7 @@ pub(crate) struct Check {
     #[serde(default)]
     pub(crate) tests: Vec<String>,
     pub(crate) run: Option<Tool>,
-    /// Whether it needs a release or fuzz build.
+    /// Whether it is slow, for example because it needs a release or fuzz build.
     #[serde(default)]
     pub(crate) full: bool,
 }

@@ -18,6 +18,7 @@ pub mod kubernetes;
 pub mod lab;
 pub mod node_vm;
 pub mod ovs;
+mod plot;
 pub mod scenarios;
 pub mod upgrade;
 pub mod vm_checks;

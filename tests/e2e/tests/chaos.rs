@@ -1,10 +1,14 @@
 //! Chaos test: sends traffic in both directions while node components are randomly killed, disconnected, filled up and
 //! reconfigured. Afterwards clients, audit logs and upstreams must agree, and no resources may have leaked.
 //!
-//! `NOVA_CHAOS_SECONDS` sets the duration of the long run, and `NOVA_CHAOS_SEED` replays its sequence of faults.
+//! `NOVA_CHAOS_SECONDS` sets the duration of the long runs, and `NOVA_CHAOS_SEED` replays their sequence of faults.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
 
 use anyhow::{Context, bail, ensure};
-use nova_e2e::chaos::Report;
+use nova_e2e::chaos::{self, Report};
 
 use crate::scenario::{check_all, lab};
 
@@ -14,30 +18,60 @@ const MAX_SHOWN: usize = 10;
 #[test]
 #[ignore = "system: needs user namespaces and curl"]
 fn fixed_seed() -> anyhow::Result<()> {
-    run("20", Some("1"))
+    check(&run(lab("chaos").args(["--seconds=20", "--seed=1"]))?)
 }
 
 #[test]
 #[ignore = "long: takes minutes"]
 fn random_seed() -> anyhow::Result<()> {
-    let seconds = std::env::var("NOVA_CHAOS_SECONDS");
-    let seed = std::env::var("NOVA_CHAOS_SEED");
-    run(seconds.as_deref().unwrap_or("180"), seed.as_deref().ok())
+    check(&run(&mut long_run("180"))?)
 }
 
-fn run(seconds: &str, seed: Option<&str>) -> anyhow::Result<()> {
-    let output = lab("chaos").args(["--seconds", seconds]).args(seed.map(|seed| format!("--seed={seed}"))).output()?;
-    ensure!(output.status.success(), "chaos run failed with {}", output.status);
+#[test]
+#[ignore = "long: takes an hour"]
+fn levels_off() -> anyhow::Result<()> {
+    let report = run(long_run("3600").arg("--soak"))?;
+    ensure!(!report.trends.is_empty(), "no resource usage was sampled");
 
-    let Report { seed, requests, succeeded, kills, outcomes, records, agreement, leaks } =
-        serde_json::from_slice(&output.stdout).context("failed to parse the chaos report")?;
-    println!("seed {seed}: {requests} requests, {succeeded} responses, {kills} kills");
+    // `cargo xtask evidence` publishes these files.
+    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("soak");
+    fs::create_dir_all(&dir)?;
+    fs::write(dir.join("report.json"), serde_json::to_vec(&report)?)?;
+    fs::write(dir.join("plot.svg"), chaos::plot(&report.trends)?)?;
+
+    check(&report)
+}
+
+fn long_run(default_seconds: &str) -> Command {
+    let seconds = std::env::var("NOVA_CHAOS_SECONDS");
+    let seed = std::env::var("NOVA_CHAOS_SEED");
+
+    let mut command = lab("chaos");
+    command.args(["--seconds", seconds.as_deref().unwrap_or(default_seconds)]);
+    command.args(seed.map(|seed| format!("--seed={seed}")));
+    command
+}
+
+fn run(command: &mut Command) -> anyhow::Result<Report> {
+    let output = command.output()?;
+    ensure!(output.status.success(), "chaos run failed with {}", output.status);
+    serde_json::from_slice(&output.stdout).context("failed to parse the chaos report")
+}
+
+fn check(report: &Report) -> anyhow::Result<()> {
+    let seed = report.seed;
+    println!("seed {seed}: {:?}, {:?}", report.requests, report.faults);
+    report.trends.iter().for_each(|trend| println!("{trend}"));
+
+    let growing = report.trends.iter().filter(|trend| !trend.levels_off());
+    let growing: Vec<_> = growing.map(ToString::to_string).collect();
 
     check_all([
-        ("every request has an outcome", ensure_no_problems(&outcomes, seed)),
-        ("every connection has exactly one audit record", ensure_no_problems(&records, seed)),
-        ("upstreams and audit logs agree", ensure_no_problems(&agreement, seed)),
-        ("no resource leaks", ensure_no_problems(&leaks, seed)),
+        ("every request has an outcome", ensure_no_problems(&report.outcomes, seed)),
+        ("every call is audited", ensure_no_problems(&report.records, seed)),
+        ("upstreams and audit logs agree", ensure_no_problems(&report.agreement, seed)),
+        ("no resource leaks", ensure_no_problems(&report.leaks, seed)),
+        ("resource usage levels off", ensure_no_problems(&growing, seed)),
     ])
 }
 

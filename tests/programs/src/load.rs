@@ -1,6 +1,7 @@
 //! A load generator that never retries and counts failed requests. Each client has one request in flight, and
 //! reconnects when the server signals that it is closing the connection.
 
+use std::fmt;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
-use hyper::{Request, Response, header};
+use hyper::{Request, Response, StatusCode, header};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls_pki_types::ServerName;
 use serde::{Deserialize, Serialize};
@@ -106,6 +107,8 @@ pub struct RequestResult {
     pub ended_ms: u64,
     /// Whether the request timed out.
     pub timed_out: bool,
+    /// Status of the response, if all of it arrived.
+    pub status: Option<u16>,
     /// Error message if the request failed.
     pub error: Option<String>,
 }
@@ -179,6 +182,19 @@ struct LoadGenerator {
     started: AtomicU64,
 }
 
+/// A complete response with a status other than 200.
+#[derive(Debug)]
+struct StatusError {
+    status: StatusCode,
+    body: Bytes,
+}
+
+impl fmt::Display for StatusError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "status {}: {}", self.status, String::from_utf8_lossy(&self.body))
+    }
+}
+
 /// The sending half of an HTTP connection.
 enum Connection {
     Http1(http1::SendRequest<Empty<Bytes>>),
@@ -198,8 +214,12 @@ async fn run_client(generator: Arc<LoadGenerator>, deadline: Instant) -> LoadOut
 
         if generator.args.each {
             let path = generator.args.url.path().to_owned() + &number;
+            let status = match &error {
+                None => Some(StatusCode::OK.as_u16()),
+                Some(error) => error.downcast_ref::<StatusError>().map(|error| error.status.as_u16()),
+            };
             let error = error.as_ref().map(|error| format!("{error:#}"));
-            outcome.calls.push(RequestResult { path, started_ms, ended_ms: now_ms(), timed_out, error });
+            outcome.calls.push(RequestResult { path, started_ms, ended_ms: now_ms(), timed_out, status, error });
         }
 
         match error {
@@ -245,7 +265,7 @@ impl LoadGenerator {
         let response = response.context("failed to send request")?;
         let status = response.status();
         let body = response.into_body().collect().await.context("failed to read response body")?.to_bytes();
-        ensure!(status == 200, "status {status}: {}", String::from_utf8_lossy(&body));
+        ensure!(status == StatusCode::OK, StatusError { status, body });
 
         let length = body.len();
         ensure!(

@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::Serialize;
 
+use super::soak::Soak;
 use crate::bench::StartCost;
 
 const INTRODUCTION: &str = "\
@@ -17,6 +18,7 @@ pub(super) struct Report {
     pub(super) environment: Environment,
     pub(super) items: Vec<ItemResult>,
     pub(super) cost: Option<StartCost>,
+    pub(super) soak: Option<Soak>,
 }
 
 #[derive(Default, Serialize)]
@@ -101,16 +103,25 @@ impl fmt::Display for Report {
 
         writeln!(f, "\nNot run for any item:\n")?;
         writeln!(f, "- Kata Containers and Cloud Hypervisor: the checks use nova's own QEMU microVM.")?;
+        writeln!(f, "  Kata has [tests of its own](../contributing/testing.md#kata).")?;
 
         if accel == "tcg" {
             writeln!(f, "- KVM: it cannot boot guests on this machine. QEMU's emulator is not a security boundary.")?;
         }
 
         self.items.iter().try_for_each(|item| write!(f, "\n{item}"))?;
+
         if let Some(StartCost { profile, accel, rounds, results }) = &self.cost {
-            writeln!(f, "\n### Measurements\n\nFrom this run: {profile} build, {accel}, medians of {rounds} rounds.")?;
+            writeln!(
+                f,
+                "\n## Measurements of cost\n\nFrom this run: {profile} build, {accel}, medians of {rounds} rounds."
+            )?;
             writeln!(f, "\n| Measurement | Value |\n|---|--:|")?;
             results.iter().try_for_each(|(name, value)| writeln!(f, "| {name} | {value:.2} |"))?;
+        }
+
+        if let Some(soak) = &self.soak {
+            write!(f, "\n## Measurements of stability\n\n{soak}")?;
         }
 
         Ok(())
@@ -152,7 +163,7 @@ mod tests {
         let checks = statuses.iter().map(check).collect();
         let not_run = vec!["Exploits: none.".to_owned()];
         let item = ItemResult { number: 1, title: "VM".into(), claim: "Holds.".into(), checks, not_run };
-        Report { environment: Environment::default(), items: vec![item], cost: None }
+        Report { environment: Environment::default(), items: vec![item], cost: None, soak: None }
     }
 
     #[test]

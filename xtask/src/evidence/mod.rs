@@ -1,6 +1,7 @@
 //! `cargo xtask evidence`: runs the checks of `xtask/evidence.toml`, and writes `docs/concepts/evidence.md`.
 
 mod document;
+mod soak;
 
 use std::process::{Command, ExitCode};
 
@@ -19,9 +20,9 @@ const REPORT_PATH: &str = "docs/concepts/evidence.md";
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// Items to run; the others are reported as not run [default: all]
-    #[arg(value_parser = clap::value_parser!(u8).range(1..=7))]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=8))]
     items: Vec<u8>,
-    /// Also run the node VM and the fuzzers, and measure a release build
+    /// Also run the node VM, the fuzzers and an hour of faults, and measure a release build
     #[arg(long)]
     full: bool,
     /// Print the report as JSON instead of a summary
@@ -35,7 +36,7 @@ impl Args {
         if !self.items.is_empty() && !self.items.contains(&number) {
             return Some("the item was not selected");
         }
-        (check.full && !self.full).then_some("needs another build; use `--full`")
+        (check.full && !self.full).then_some("slow; use `--full`")
     }
 }
 
@@ -44,9 +45,11 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let environment = environment()?;
     let checks = (1..).zip(&items).flat_map(|(number, item)| item.checks.iter().map(move |check| (number, check)));
     let selected = checks.filter(|(number, check)| args.exclusion(*number, check).is_none());
+
+    soak::clear()?;
     let outcomes = test::run_matching(selected.flat_map(|(_, check)| check.tests.clone()).collect())?;
 
-    let mut report = Report { environment, items: Vec::new(), cost: None };
+    let mut report = Report { environment, items: Vec::new(), cost: None, soak: soak::publish()? };
     report.items = evaluate(args, items, |check| match check.run {
         None => judge(&check.tests, &outcomes),
         Some(Tool::Fuzz) => run_fuzzers().unwrap_or_else(failure),
@@ -126,7 +129,7 @@ fn failure(error: anyhow::Error) -> (Status, String) {
 
 fn environment() -> anyhow::Result<Environment> {
     let git = |args: &[&str]| first_line(Command::new("git").current_dir(paths::root()).args(args));
-    let changes = git(&["status", "--porcelain", "--", &format!(":!{REPORT_PATH}")])?;
+    let changes = git(&["status", "--porcelain", "--", ":!docs/concepts/evidence*"])?;
     Ok(Environment {
         date: first_line(Command::new("date").args(["--utc", "+%FT%TZ"]))?,
         commit: git(&["rev-parse", "--short=12", "HEAD"])?,
@@ -171,7 +174,7 @@ mod tests {
         for (full, expected) in [(false, [Passed, Passed, NotRun]), (true, [Passed; 3])] {
             let args = Args { items: vec![2], full, json: false };
             let results = evaluate(&args, claims::items()?, |_| (Passed, String::new()));
-            assert_eq!(results.len(), 7);
+            assert_eq!(results.len(), 8);
 
             for item in results {
                 let statuses: Vec<_> = item.checks.iter().map(|check| check.status).collect();

@@ -15,7 +15,7 @@ use super::grpc::GrpcClient;
 use super::table::Metric;
 use super::target::Target;
 use super::upstream::{CONNECTIONS, LARGE_BODY_LEN};
-use super::usage::CpuTimer;
+use crate::lab::usage::CpuTimer;
 
 const LOAD_THREADS: usize = 2;
 /// Time for the connected clients to reach a steady state before measuring.

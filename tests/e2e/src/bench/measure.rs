@@ -8,7 +8,8 @@ use nova_programs::block_on;
 use super::case::Row;
 use super::client::Client;
 use super::table::{Metric, Table, label};
-use super::{Args, load, usage};
+use super::{Args, load};
+use crate::lab::usage;
 
 /// Time for a proxy to become idle before its memory is read.
 pub(super) const SETTLE_TIME: Duration = Duration::from_millis(500);

@@ -17,7 +17,6 @@ pub mod kubernetes;
 mod load;
 mod measure;
 mod peers;
-mod plot;
 mod report;
 mod scale;
 mod summary;
@@ -26,7 +25,6 @@ mod table;
 mod target;
 mod testbed;
 mod upstream;
-mod usage;
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;

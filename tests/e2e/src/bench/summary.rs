@@ -6,12 +6,12 @@ use self::Target::{AtLeast, AtMost};
 use super::case::{ENVOY, GHOSTUNNEL, HAPROXY, HAPROXY_BARE, NGINX, NOVA, NOVA_RELAYED, TWO_HAPROXIES};
 use super::containers::{OVER_BUDGET, WITHIN_BUDGET};
 use super::ingress::{NEW_ID, REPEATED, UNCACHED};
-use super::plot::{self, Panel};
 use super::scale::PROXIES;
 use super::table::Metric::{
     self, ConnectionKb, CpuPercent, CpuUs, GrowthRatio, P50Ms, P99Ms, PerSecond, Ratio, ReloadedRssMib, RssMib, TotalUs,
 };
 use super::table::{Format, Spread, Table};
+use crate::plot::{self, Panel};
 
 /// The source of a line of the summary.
 struct Headline {

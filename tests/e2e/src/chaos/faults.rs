@@ -15,11 +15,10 @@ use fastrand::Rng;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::context::{ChaosContext, rules};
+use super::context::ChaosContext;
 use super::history::FaultKind;
 use super::resources;
 use crate::lab::files::{A, Workload, X};
-use crate::lab::identities::Identities;
 use crate::lab::instance::SupervisorInstance;
 use crate::lab::node::LabNode;
 use crate::lab::wait_for;
@@ -29,6 +28,17 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const BOOT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The slot whose files are on the small tmpfs.
 const SMALL_DISK_SLOT: usize = 1;
+/// Delay before each fault.
+const PAUSE_MS: RangeInclusive<u64> = 300..=2000;
+/// Delay before each full disk if that is the injector's only fault. The supervisor would otherwise rarely be ready.
+const DISK_PAUSE_MS: RangeInclusive<u64> = 5_000..=20_000;
+
+/// The timing of one injector.
+struct Schedule {
+    /// Gives the injector its own random sequence.
+    stream: u64,
+    pause_ms: RangeInclusive<u64>,
+}
 
 #[derive(Clone, Copy)]
 enum SupervisorFault {
@@ -42,9 +52,14 @@ pub(super) fn inject_supervisor_faults(
     context: &ChaosContext<'_>,
     instances: &mut [SupervisorInstance],
 ) -> anyhow::Result<()> {
-    let mut faults =
-        [SupervisorFault::Kill(0), SupervisorFault::Kill(1), SupervisorFault::KillBoth, SupervisorFault::FillDisk];
-    inject_until_deadline(context, 0, &mut faults, |fault, rng| match fault {
+    let mut faults = vec![SupervisorFault::FillDisk];
+    let mut schedule = Schedule { stream: 0, pause_ms: DISK_PAUSE_MS };
+    if context.kills_daemons {
+        faults.extend([SupervisorFault::Kill(0), SupervisorFault::Kill(1), SupervisorFault::KillBoth]);
+        schedule.pause_ms = PAUSE_MS;
+    }
+
+    inject_until_deadline(context, &schedule, &mut faults, |fault, rng| match fault {
         SupervisorFault::Kill(slot) => {
             kill_supervisor(context, instances, slot)?;
             sleep(millis(rng, 20..=1500));
@@ -123,28 +138,28 @@ enum GuestFault {
 /// Restarts pods, kills the node agent, stalls and slows guest links, and takes the external link down.
 pub(super) fn inject_guest_faults(context: &ChaosContext<'_>) -> anyhow::Result<()> {
     let node = context.node;
-    let mut faults = [
+    let mut faults = vec![
         GuestFault::Restart(A),
         GuestFault::Restart(X),
-        GuestFault::KillAgent,
         GuestFault::StallLink(A),
         GuestFault::StallLink(X),
         GuestFault::SlowLink(A),
         GuestFault::SlowLink(X),
         GuestFault::ExternalLinkDown,
     ];
+    if context.kills_daemons {
+        faults.push(GuestFault::KillAgent);
+    }
 
-    inject_until_deadline(context, 1, &mut faults, |fault, rng| match fault {
+    let schedule = Schedule { stream: 1, pause_ms: PAUSE_MS };
+    inject_until_deadline(context, &schedule, &mut faults, |fault, rng| match fault {
         GuestFault::Restart(workload) => {
             if workload.id == A.id {
-                context.collect_app_requests()?;
+                context.collect_app_requests(A)?;
             }
             context.history.record(FaultKind::Restart(workload.pod), format!("restart {}", workload.pod), || {
                 node.agent_cli(&["restart", workload.pod])?;
-                wait_for("the pod is serving", BOOT_TIMEOUT, || match node.phase(workload.pod)?.as_str() {
-                    "SERVING" => Ok(()),
-                    other => bail!("{other}"),
-                })
+                wait_until_serving(node, workload)
             })
         }
         GuestFault::KillAgent => {
@@ -184,6 +199,14 @@ pub(super) fn inject_guest_faults(context: &ChaosContext<'_>) -> anyhow::Result<
     })
 }
 
+/// Waits until a pod is serving, while the node agent and the supervisors may be down.
+pub(super) fn wait_until_serving(node: &LabNode, workload: Workload) -> anyhow::Result<()> {
+    wait_for("the pod is serving", BOOT_TIMEOUT, || match node.phase(workload.pod)?.as_str() {
+        "SERVING" => Ok(()),
+        other => bail!("{other}"),
+    })
+}
+
 /// Returns the PID of a guest's muxer, which carries all its connections. A restarted agent needs a moment to report
 /// it.
 fn muxer_pid(node: &LabNode, workload: Workload) -> anyhow::Result<Pid> {
@@ -211,7 +234,6 @@ enum TrustFault {
 
 /// Revokes and restores rules, republishes the bundle, and rotates workload and client identities.
 pub(super) fn inject_trust_faults(context: &ChaosContext<'_>) -> anyhow::Result<()> {
-    let node = context.node;
     let mut faults = [
         TrustFault::RevokeRule("partner-to-a"),
         TrustFault::RevokeRule("x-to-a"),
@@ -222,22 +244,22 @@ pub(super) fn inject_trust_faults(context: &ChaosContext<'_>) -> anyhow::Result<
         TrustFault::RotateClients,
     ];
 
-    inject_until_deadline(context, 2, &mut faults, |fault, rng| match fault {
+    let schedule = Schedule { stream: 2, pause_ms: PAUSE_MS };
+    inject_until_deadline(context, &schedule, &mut faults, |fault, rng| match fault {
         TrustFault::RevokeRule(rule) => {
             let duration = millis(rng, 500..=2500);
             context.history.record(FaultKind::Other, format!("revoke rule {rule}"), || {
-                node.publish_rules(&rules(Some(rule)))?;
+                context.publisher.set_revoked(Some(rule))?;
                 sleep(duration);
-                node.publish_rules(&rules(None))
+                context.publisher.set_revoked(None)
             })
         }
         TrustFault::Publish => context
             .history
-            .record(FaultKind::Other, "publish a new bundle".to_owned(), || node.publish_rules(&rules(None))),
+            .record(FaultKind::Other, "publish a new bundle".to_owned(), || context.publisher.republish()),
         TrustFault::RotateWorkloads => {
-            let Identities::Files(svids) = &node.identities else { bail!("rotation requires file-based SVIDs") };
-            context.history.record(FaultKind::Other, "rotate workload SVIDs to a new CA".to_owned(), || {
-                svids.rotate();
+            context.history.record(FaultKind::Rotation, "rotate workload SVIDs to a new CA".to_owned(), || {
+                context.svids()?.rotate();
                 Ok(())
             })
         }
@@ -248,18 +270,18 @@ pub(super) fn inject_trust_faults(context: &ChaosContext<'_>) -> anyhow::Result<
     })
 }
 
-/// Injects `faults` in random order. `stream` gives each injector its own random sequence.
+/// Injects `faults` in random order.
 fn inject_until_deadline<T: Copy>(
     context: &ChaosContext<'_>,
-    stream: u64,
+    schedule: &Schedule,
     faults: &mut [T],
     mut inject: impl FnMut(T, &mut Rng) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut rng = Rng::with_seed(context.seed ^ (stream << 32));
+    let mut rng = Rng::with_seed(context.seed ^ (schedule.stream << 32));
     loop {
         rng.shuffle(faults);
         for fault in &*faults {
-            sleep(millis(&mut rng, 300..=2000));
+            sleep(millis(&mut rng, schedule.pause_ms.clone()));
             if Instant::now() >= context.deadline {
                 return Ok(());
             }

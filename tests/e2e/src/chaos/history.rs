@@ -5,10 +5,12 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use anyhow::Context;
 use nova_programs::now_ms;
+use serde::{Deserialize, Serialize};
 
 /// Amount of history shown before and after a violation.
 const CONTEXT_BEFORE_MS: u64 = 8_000;
 const CONTEXT_AFTER_MS: u64 = 2_000;
+const RECENT_MS: u64 = 180_000;
 
 /// A time interval, in milliseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,14 +35,31 @@ impl TimeSpan {
     }
 }
 
-/// The fault categories that can excuse a missing record or result.
+/// The categories of faults. The first two can excuse a missing record or result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FaultKind {
     /// The supervisor in this slot was killed.
     Kill(usize),
     /// The named pod was restarted.
     Restart(&'static str),
+    /// A short-lived workload was started.
+    NewPod,
+    /// All workloads got SVIDs from a new CA.
+    Rotation,
     Other,
+}
+
+/// Numbers of faults.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct FaultCounts {
+    /// Times that a supervisor was killed.
+    pub supervisor_kills: usize,
+    /// Restarts of the permanent pods.
+    pub pod_restarts: usize,
+    /// Short-lived workloads.
+    pub new_pods: usize,
+    /// Times that all workloads got SVIDs from a new CA.
+    pub svid_rotations: usize,
 }
 
 struct Event {
@@ -84,9 +103,19 @@ impl FaultHistory {
         self.events().iter().any(|event| is_match(event.kind) && event.span.overlaps(span))
     }
 
-    /// Returns the number of supervisor kills.
-    pub(super) fn kill_count(&self) -> usize {
-        self.events().iter().filter(|event| matches!(event.kind, FaultKind::Kill(_))).count()
+    /// Counts the faults by category.
+    pub(super) fn count(&self) -> FaultCounts {
+        let mut counts = FaultCounts::default();
+        for event in self.events().iter() {
+            match event.kind {
+                FaultKind::Kill(_) => counts.supervisor_kills += 1,
+                FaultKind::Restart(_) => counts.pod_restarts += 1,
+                FaultKind::NewPod => counts.new_pods += 1,
+                FaultKind::Rotation => counts.svid_rotations += 1,
+                FaultKind::Other => {}
+            }
+        }
+        counts
     }
 
     /// Formats the events around `span` for a failure report.
@@ -104,9 +133,9 @@ impl FaultHistory {
         text
     }
 
-    /// Formats all events.
-    pub(super) fn format_all(&self) -> String {
-        self.format_around(TimeSpan::since(self.started_ms))
+    /// Formats the events of the last minutes, which cover the longest timeout.
+    pub(super) fn format_recent(&self) -> String {
+        self.format_around(TimeSpan::since(now_ms().saturating_sub(RECENT_MS)))
     }
 
     fn format_span(&self, span: TimeSpan) -> String {

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use super::clients::{CLIENTS, Journal, Round};
+use super::clients::{CLIENTS, ClientSpec, Hop, Journal, Round};
 use super::history::{FaultHistory, TimeSpan};
 use super::logs::{AuditLogs, AuditedOutcome};
 use crate::lab::files::X;
@@ -18,6 +18,8 @@ const FLUSH_GRACE_MS: u64 = 1_000;
 const IDLE_CONNECTION_MS: u64 = 15_000;
 /// A restarted guest serves traffic up to this long before the lab can run programs in it.
 const BOOT_GRACE_MS: u64 = 5_000;
+/// Number of short-lived workloads among which each kind of call must succeed at least once.
+const MIN_JOBS: usize = 10;
 /// Number of violations per category that are printed with the surrounding fault history.
 const MAX_ANNOTATED: usize = 5;
 
@@ -25,7 +27,7 @@ const MAX_ANNOTATED: usize = 5;
 pub(super) struct InvariantChecker<'a> {
     pub(super) journal: &'a Journal,
     pub(super) history: &'a FaultHistory,
-    /// Request paths that the app of service-a received. May be incomplete across restarts.
+    /// Request paths that the apps received. May be incomplete across restarts.
     pub(super) app_paths: BTreeSet<String>,
     /// All request paths that the external upstream received.
     pub(super) stub_paths: BTreeSet<String>,
@@ -48,7 +50,9 @@ impl InvariantChecker<'_> {
                         violations.add(format!("request {} timed out", request.path), span);
                     }
                 }
-                Err(_) if guest_restarted(round.span) => {}
+                Err(_)
+                    if round.client.caller.is_some_and(|caller| caller.pod == X.pod) && guest_restarted(round.span) => {
+                }
                 Err(error) => violations.add(format!("no results for {}: {error}", round.path_prefix), round.span),
             }
         }
@@ -65,7 +69,11 @@ impl InvariantChecker<'_> {
             }
         }
 
-        for client in &CLIENTS {
+        // A short run has few jobs, and a fault may hit each of them.
+        let has_many_jobs = self.history.count().new_pods >= MIN_JOBS;
+        let job_clients = ClientSpec::for_job(X).into_iter().filter(|_| has_many_jobs);
+
+        for client in CLIENTS.into_iter().chain(job_clients) {
             let rounds = self.journal.rounds.iter().filter(|round| round.client.name == client.name);
             let mut requests = rounds.flat_map(|round| round.results.iter().flatten());
             if requests.any(|request| request.error.is_none()) != client.is_allowed {
@@ -89,15 +97,12 @@ impl InvariantChecker<'_> {
         violations.messages
     }
 
-    /// Reports connections and streams that do not have exactly one audit record.
+    /// Reports missing and duplicate records of requests, connections and streams.
     pub(super) fn check_records(&self, logs: &AuditLogs) -> Vec<String> {
         let mut violations = Violations::new(self.history);
-        if logs.truncated > self.history.kill_count() {
-            violations.messages.push(format!(
-                "{} truncated records but only {} kills",
-                logs.truncated,
-                self.history.kill_count()
-            ));
+        let kills = self.history.count().supervisor_kills;
+        if logs.truncated > kills {
+            violations.messages.push(format!("{} truncated records but only {kills} kills", logs.truncated));
         }
 
         let mut ids = HashMap::<_, u32>::new();
@@ -118,6 +123,8 @@ impl InvariantChecker<'_> {
             .messages
             .extend(unbalanced.map(|(id, balance)| format!("stream {id} has {balance} more open than close records")));
         self.check_connections(logs, &mut violations);
+        self.check_responses(logs, &mut violations);
+
         let mut closed = HashMap::<_, u32>::new();
         logs.records()
             .filter(|record| record.kind == "close")
@@ -172,6 +179,48 @@ impl InvariantChecker<'_> {
         }
     }
 
+    /// Checks that each response has its records: a success on every hop, and an error on the first. Only the second
+    /// hop may have several, because the caller's supervisor retries requests.
+    fn check_responses(&self, logs: &AuditLogs, violations: &mut Violations<'_>) {
+        let outcomes = logs.request_outcomes();
+        let mut unlogged_denials = Vec::new();
+
+        for round in &self.journal.rounds {
+            for request in round.results.iter().flatten() {
+                let span = TimeSpan { start_ms: request.started_ms, end_ms: request.ended_ms };
+
+                for (index, Hop { direction, workload }) in round.client.hops().enumerate() {
+                    let outcome = outcomes.get(&(direction, workload, request.path.as_str()));
+                    let count = outcome.map_or(0, |outcome| outcome.records);
+                    let is_required = request.status.is_some_and(|status| status == 200 || index == 0);
+
+                    let is_missing = is_required && count == 0;
+                    let is_duplicate = index == 0 && count > 1;
+                    if !is_missing && !is_duplicate {
+                        continue;
+                    }
+                    if is_missing && self.history.has_kill(None, span.extended_by(FLUSH_GRACE_MS)) {
+                        continue;
+                    }
+
+                    let text = format!("{count} {direction} records for {request:?}");
+                    if is_missing && request.status == Some(403) {
+                        unlogged_denials.push((text, span));
+                    } else {
+                        violations.add(text, span);
+                    }
+                }
+            }
+        }
+
+        // Denials above the rate limit are only counted.
+        let summaries = logs.records().filter(|record| record.kind == "summary" && record.verdict == "deny");
+        let summarized: u64 = summaries.map(|record| record.count).sum();
+        if unlogged_denials.len() as u64 > summarized {
+            unlogged_denials.into_iter().for_each(|(text, span)| violations.add(text, span));
+        }
+    }
+
     /// Reports requests on which the audit logs and the upstreams disagree.
     pub(super) fn check_agreement(&self, logs: &AuditLogs) -> Vec<String> {
         let mut violations = Violations::new(self.history);
@@ -180,9 +229,9 @@ impl InvariantChecker<'_> {
         for path in self.app_paths.iter().chain(&self.stub_paths) {
             // Skip requests that were sent before the clients started.
             let (Some(round), Some(span)) = (round_of(&rounds, path), span_of(&rounds, path)) else { continue };
-            for (direction, workload) in round.client.expected_records {
-                let AuditedOutcome { forwarded: sent, denied: refused } =
-                    summaries.get(&(*direction, *workload, path.as_str())).copied().unwrap_or_default();
+            for Hop { direction, workload } in round.client.hops() {
+                let AuditedOutcome { forwarded: sent, denied: refused, .. } =
+                    summaries.get(&(direction, workload, path.as_str())).copied().unwrap_or_default();
                 if refused {
                     violations.add(format!("{path} was denied at {direction} of {workload} but delivered"), span);
                 } else if !sent && !self.history.has_kill(None, span.extended_by(FLUSH_GRACE_MS)) {
@@ -281,9 +330,15 @@ mod tests {
             history.record(FaultKind::Kill(0), "killed".to_owned(), || Ok(())).unwrap();
         }
 
-        let request =
-            RequestResult { path: PATH.to_owned(), started_ms: now, ended_ms: now, timed_out: false, error: None };
-        let client = CLIENTS.iter().find(|client| client.name == "app").unwrap();
+        let request = RequestResult {
+            path: PATH.to_owned(),
+            started_ms: now,
+            ended_ms: now,
+            timed_out: false,
+            status: Some(200),
+            error: None,
+        };
+        let client = CLIENTS.into_iter().find(|client| client.name == "app").unwrap();
         let span = TimeSpan { start_ms: now, end_ms: now };
         let round = Round { client, path_prefix: "/v1/orders/app-0-".to_owned(), span, results: Ok(vec![request]) };
         let journal = Journal { rounds: vec![round], streams: Vec::new() };
@@ -313,8 +368,18 @@ mod tests {
         let close = open.replace("open", "close");
         let lost = open.replace("open", "lost");
         assert_eq!(check(&[open], true)[0], ["stream 4 has 1 more open than close records"]);
-        assert!(check(&[open, &close], false)[0].is_empty() && check(&[open, &lost], true)[0].is_empty());
+        assert!(check(&[open, &close], true)[0].is_empty() && check(&[open, &lost], true)[0].is_empty());
         assert_eq!(check(&[open, &close, &lost], true)[0], ["stream 4 has -1 more open than close records"]);
+    }
+
+    #[test]
+    fn detects_response_without_one_record() {
+        let [missing, _] = check(&[REQUEST_RECORDS[1], CONNECTION_RECORD], false);
+        assert!(missing[0].starts_with("0 egress records"), "{missing:?}");
+
+        let second = REQUEST_RECORDS[0].replace(r#""1""#, r#""5""#);
+        let [duplicate, _] = check(&[REQUEST_RECORDS[0], &second, REQUEST_RECORDS[1], CONNECTION_RECORD], true);
+        assert!(duplicate[0].starts_with("2 egress records"), "{duplicate:?}");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
@@ -38,6 +38,8 @@ pub(super) struct AuditLogs {
 /// The audited outcome of a request in one direction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct AuditedOutcome {
+    /// Number of records.
+    pub(super) records: usize,
     /// The request was forwarded.
     pub(super) forwarded: bool,
     /// The request was denied and the client received an error response.
@@ -48,19 +50,18 @@ impl AuditLogs {
     pub(super) fn read(node: &LabNode) -> anyhow::Result<Self> {
         let mut logs = Self { by_slot: Vec::new(), truncated: 0 };
         for instance in &node.supervisors {
-            let path = instance.dir.join("audit.jsonl");
-            let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-
             let mut records = Vec::new();
-            let lines = text.lines().filter(|line| !line.is_empty());
-            for line in lines {
-                match serde_json::from_str(line) {
-                    Ok(record) => records.push(record),
-                    Err(_) => logs.truncated += 1,
+            for path in log_files(&instance.dir)? {
+                let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
+                for line in text.lines().filter(|line| !line.is_empty()) {
+                    match serde_json::from_str(line) {
+                        Ok(record) => records.push(record),
+                        Err(_) => logs.truncated += 1,
+                    }
                 }
             }
 
-            ensure!(!records.is_empty(), "{} has no records", path.display());
+            ensure!(!records.is_empty(), "{} has no records", instance.dir.display());
             logs.by_slot.push(records);
         }
 
@@ -86,10 +87,26 @@ impl AuditLogs {
             let outcome = outcomes
                 .entry((record.direction.as_str(), record.workload.as_str(), record.path.as_str()))
                 .or_default();
+            outcome.records += 1;
             outcome.forwarded |= record.verdict == "allow" || record.verdict == "error";
             outcome.denied |= record.verdict == "deny" && record.status != 0;
         }
 
         outcomes
     }
+}
+
+/// Returns the files of the audit log in `dir`, oldest first.
+fn log_files(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with("audit.jsonl-") {
+            paths.push(entry.path());
+        }
+    }
+
+    paths.sort();
+    paths.push(dir.join("audit.jsonl"));
+    Ok(paths)
 }

@@ -1,9 +1,12 @@
 //! Chaos test: injects faults into a node under load, then checks its invariants.
 //!
 //! External clients and apps in guests send requests continuously and never retry. Meanwhile, on a schedule derived
-//! from a seed, supervisors and the node agent are killed, pods restart, links are cut or slowed, rules and identities
-//! change, and a disk fills up. Afterwards the clients' journal, the audit logs and the upstreams' records must agree,
-//! and the node must have leaked no resources.
+//! from a seed, supervisors and the node agent are killed, pods come, go and restart, links are cut or slowed, rules and
+//! identities change, and a disk fills up. Afterwards the clients' journal, the audit logs and the upstreams' records
+//! must agree, and the node must have leaked no resources.
+//!
+//! A kill also frees whatever a daemon has leaked, and excuses missing records. A soak run therefore kills none, and
+//! samples their resource usage instead.
 //!
 //! ```text
 //! injectors -- faults --> node <-- requests -- clients
@@ -12,13 +15,17 @@
 //!     \--------------------+-------> checker <----/
 //! ```
 
+mod churn;
 mod clients;
 mod context;
 mod faults;
 mod history;
 mod invariants;
 mod logs;
+mod publisher;
+mod report;
 mod resources;
+mod trends;
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -27,14 +34,19 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, anyhow};
 use nix::mount::{MsFlags, mount};
-use serde::{Deserialize, Serialize};
 
+pub use self::clients::RequestCounts;
 use self::clients::{CLIENTS, Journal};
-use self::context::{ChaosContext, request_paths, rules};
+use self::context::{ChaosContext, request_paths};
+pub use self::history::FaultCounts;
 use self::history::FaultHistory;
 use self::invariants::InvariantChecker;
 use self::logs::AuditLogs;
+use self::publisher::Publisher;
+pub use self::report::Report;
 use self::resources::ResourceSnapshot;
+use self::trends::Process;
+pub use self::trends::{Daemon, Resource, Trend, plot};
 use crate::lab::artifacts::{Artifacts, GuestKind};
 use crate::lab::deployment::Deployment;
 use crate::lab::files::A;
@@ -46,9 +58,11 @@ use crate::lab::node::{LabNode, NodeOptions, step};
 /// Time allowed for logs to be flushed and connections to close.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// tmpfs options for one instance's disk: above the 64 MiB of free space that the audit log requires, yet small enough
-/// to fill in memory.
-const SMALL_DISK_OPTIONS: &str = "size=160m,mode=0755";
+/// Size of one instance's disk: above the 64 MiB of free space that the audit log requires, yet small enough to fill in
+/// memory.
+const SMALL_DISK_KIB: u64 = 160 * 1024;
+/// Additional space for the audit log, for each second of the run.
+const LOG_KIB_PER_SECOND: u64 = 100;
 
 /// Arguments of `nova-scenario chaos`.
 #[derive(clap::Args)]
@@ -59,27 +73,15 @@ pub struct Args {
     /// Duration of fault injection, in seconds
     #[arg(long, default_value_t = 180)]
     seconds: u64,
+    /// Kill no daemon, and sample their memory, descriptors and tasks
+    #[arg(long)]
+    soak: bool,
 }
 
-/// The result of a run, with invariant violations grouped by category.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Report {
-    /// Seed that reproduces the run.
-    pub seed: u64,
-    /// Number of requests sent.
-    pub requests: usize,
-    /// Number of requests that got a response.
-    pub succeeded: usize,
-    /// Number of times that supervisors were killed.
-    pub kills: usize,
-    /// Requests with a missing or unexplained outcome at the client.
-    pub outcomes: Vec<String>,
-    /// Connections without exactly one audit record, and breaks in the audit chain.
-    pub records: Vec<String>,
-    /// Requests on which the upstreams and the audit logs disagree.
-    pub agreement: Vec<String>,
-    /// Resources that leaked, relative to the idle node.
-    pub leaks: Vec<String>,
+/// The data that the threads of a run collected.
+struct Observations {
+    journal: Journal,
+    trends: Vec<Trend>,
 }
 
 /// Runs the chaos test in fresh namespaces and prints the report as JSON.
@@ -95,7 +97,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let stage = Artifacts::from_env()?;
     let seed = args.seed.unwrap_or_else(|| fastrand::u32(..).into());
     eprintln!("seed {seed}: set NOVA_CHAOS_SEED={seed} to reproduce this run");
-    mount_small_disk(&run_dir.join("node-b"))?;
+    mount_small_disk(&run_dir.join("node-b"), SMALL_DISK_KIB + args.seconds * LOG_KIB_PER_SECOND)?;
     let programs = [stage.binary("nova-supervisor"), stage.binary("nova-supervisor")];
     let setup = NodeOptions {
         kind: GuestKind::Process,
@@ -105,7 +107,7 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
         keep_guests: true,
     };
     let mut node = LabNode::start(&stage, &setup, &run_dir)?;
-    let result = run_scenario(&mut node, &programs[0], seed, Duration::from_secs(args.seconds));
+    let result = run_scenario(&mut node, &programs[0], seed, args);
 
     if result.is_err() {
         eprintln!("{}", node.log_tails());
@@ -115,23 +117,26 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn run_scenario(node: &mut LabNode, supervisor: &Path, seed: u64, duration: Duration) -> anyhow::Result<Report> {
-    node.publish_rules(&rules(None))?;
+fn run_scenario(node: &mut LabNode, supervisor: &Path, seed: u64, args: &Args) -> anyhow::Result<Report> {
+    Publisher::new(node).republish()?;
     let baseline = step("record idle resource usage", || ResourceSnapshot::baseline(node))?;
     let history = FaultHistory::new();
+    let sampled = if args.soak { trends::processes(node)? } else { Vec::new() };
 
     // The supervisor fault injector needs exclusive access to the instances, while all other threads share the node.
     let mut supervisors = std::mem::take(&mut node.supervisors);
-    let context = ChaosContext::new(node, &history, seed, duration);
-    let result = step("inject faults under load", || run_under_faults(&context, &mut supervisors));
+    let context = ChaosContext::new(node, &history, seed, Duration::from_secs(args.seconds), !args.soak);
+    let result = step("inject faults under load", || run_under_faults(&context, &mut supervisors, &sampled));
     let mut app_targets = std::mem::take(&mut *context.received());
+    let bundles = context.publisher.bundle_count();
     node.supervisors = supervisors;
-    let journal = result.with_context(|| format!("seed {seed}, fault history:\n{}", history.format_all()))?;
 
-    step("wait for recovery", || {
-        node.publish_rules(&rules(None))?;
-        node.wait_until_serving()
-    })?;
+    let Observations { journal, trends } =
+        result.with_context(|| format!("seed {seed}, fault history:\n{}", history.format_recent()))?;
+    step("wait for recovery", || node.wait_until_serving())?;
+    if !args.soak {
+        resources::remove_dead_sockets(node)?;
+    }
 
     app_targets.extend(request_paths(&node.guest(A).requests()?));
     let checker = InvariantChecker {
@@ -141,13 +146,14 @@ fn run_scenario(node: &mut LabNode, supervisor: &Path, seed: u64, duration: Dura
         stub_paths: request_paths(&node.external.records("stripe")?),
     };
 
-    let calls = || journal.rounds.iter().flat_map(|round| round.results.iter().flatten());
     step("check invariants", || {
         Ok(Report {
             seed,
-            requests: calls().count(),
-            succeeded: calls().filter(|call| call.error.is_none()).count(),
-            kills: history.kill_count(),
+            seconds: args.seconds,
+            requests: journal.count_requests(),
+            faults: history.count(),
+            bundles,
+            trends,
             outcomes: checker.check_outcomes(),
             records: wait_until_settled(|| {
                 Ok([checker.check_records(&AuditLogs::read(node)?), AuditLogs::verify_chains(node, supervisor)]
@@ -160,7 +166,11 @@ fn run_scenario(node: &mut LabNode, supervisor: &Path, seed: u64, duration: Dura
 }
 
 /// Runs the fault injectors and the clients until the deadline.
-fn run_under_faults(context: &ChaosContext<'_>, supervisors: &mut [SupervisorInstance]) -> anyhow::Result<Journal> {
+fn run_under_faults(
+    context: &ChaosContext<'_>,
+    supervisors: &mut [SupervisorInstance],
+    sampled: &[Process],
+) -> anyhow::Result<Observations> {
     std::thread::scope(|scope| {
         let injectors = [
             scope.spawn(move || faults::inject_supervisor_faults(context, supervisors)),
@@ -168,8 +178,9 @@ fn run_under_faults(context: &ChaosContext<'_>, supervisors: &mut [SupervisorIns
             scope.spawn(move || faults::inject_trust_faults(context)),
         ];
 
-        let request_threads =
-            CLIENTS.each_ref().map(|client| scope.spawn(move || clients::run_requests(context, client)));
+        let sampler = scope.spawn(move || trends::sample(context, sampled));
+        let jobs = scope.spawn(move || churn::run_jobs(context));
+        let request_threads = CLIENTS.map(|client| scope.spawn(move || clients::run_requests(context, client)));
         let stream_threads = [false, true].map(|is_app| scope.spawn(move || clients::run_streams(context, is_app)));
         let mut journal = Journal::default();
 
@@ -177,7 +188,7 @@ fn run_under_faults(context: &ChaosContext<'_>, supervisors: &mut [SupervisorIns
             join(injector)?;
         }
 
-        for rounds in request_threads {
+        for rounds in request_threads.into_iter().chain([jobs]) {
             journal.rounds.extend(join(rounds)?);
         }
 
@@ -185,7 +196,7 @@ fn run_under_faults(context: &ChaosContext<'_>, supervisors: &mut [SupervisorIns
             journal.streams.extend(join(streams)?);
         }
 
-        Ok(journal)
+        Ok(Observations { journal, trends: join(sampler)? })
     })
 }
 
@@ -205,8 +216,9 @@ fn wait_until_settled(mut check: impl FnMut() -> anyhow::Result<Vec<String>>) ->
     }
 }
 
-fn mount_small_disk(dir: &Path) -> anyhow::Result<()> {
+fn mount_small_disk(dir: &Path, size_kib: u64) -> anyhow::Result<()> {
     std::fs::create_dir(dir)?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    mount(Some("tmpfs"), dir, Some("tmpfs"), flags, Some(SMALL_DISK_OPTIONS)).context("failed to mount tmpfs")
+    let options = format!("size={size_kib}k,mode=0755");
+    mount(Some("tmpfs"), dir, Some("tmpfs"), flags, Some(options.as_str())).context("failed to mount tmpfs")
 }

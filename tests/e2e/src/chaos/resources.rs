@@ -2,6 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::ErrorKind;
+use std::os::unix::fs::FileTypeExt;
+use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -154,12 +157,37 @@ impl ResourceSnapshot {
     }
 }
 
+/// Removes the sockets that killed supervisors left for the addresses of removed pods. There is at most one for each
+/// address and instance, because the next pod with that address replaces it.
+pub(super) fn remove_dead_sockets(node: &LabNode) -> anyhow::Result<()> {
+    for entry in fs::read_dir(node.run_dir.join("pods/.supervisor"))? {
+        let entry = entry?;
+        let is_permanent = WORKLOADS.iter().any(|workload| entry.file_name().to_string_lossy().contains(workload.ip));
+        if is_permanent || !entry.file_type()?.is_socket() {
+            continue;
+        }
+
+        // A live stream socket rejects this with EPROTOTYPE.
+        let probe = UnixDatagram::unbound()?.connect(entry.path());
+        if probe.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused) {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
 /// Runs an admin command against the supervisor in `slot` and returns its JSON output.
 pub(super) fn admin_query(node: &LabNode, slot: usize, subcommand: &str) -> anyhow::Result<Value> {
+    let output = run(admin_command(node, slot, subcommand).arg("--json"))?;
+    Ok(serde_json::from_slice(&output.stdout)?)
+}
+
+/// Prepares an admin command for the supervisor in `slot`.
+pub(super) fn admin_command(node: &LabNode, slot: usize, subcommand: &str) -> Command {
     let dir = node.run_dir.join(if slot == 0 { "node" } else { "node-b" });
     let mut command = Command::new(node.artifacts.binary("nova-supervisor"));
-    command.args([subcommand, "--json", "--socket"]).arg(dir.join("admin.sock"));
-    Ok(serde_json::from_slice(&run(&mut command)?.stdout)?)
+    command.args([subcommand, "--socket"]).arg(dir.join("admin.sock"));
+    command
 }
 
 fn add(counts: &mut BTreeMap<String, u64>, name: String, count: u64) {

@@ -51,6 +51,11 @@ impl NodeAgent {
         self.process().as_mut().map_or(Ok(()), LabProcess::check_alive)
     }
 
+    /// Returns the PID, or `None` if the agent is not running.
+    pub fn pid(&self) -> Option<u32> {
+        self.process().as_ref().map(LabProcess::pid)
+    }
+
     /// Returns the last lines of the agent's log.
     pub fn log_tail(&self) -> String {
         self.process().as_ref().map(LabProcess::log_tail).unwrap_or_default()

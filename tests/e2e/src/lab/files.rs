@@ -119,31 +119,36 @@ pub(super) fn with_trust_domain(endpoints: &str, trust_domain: &str) -> String {
 
 /// Returns the `endpoints` section for [`WORKLOADS`].
 pub(super) fn endpoints_yaml(kind: GuestKind) -> String {
-    let listen = match kind {
-        GuestKind::Microvm => "vsock:any:16000",
-        GuestKind::Process => "unix:/run/nova/link/guest_16000",
-    };
-
     let mut text = "endpoints:\n".to_owned();
-    for Workload { id, tenant, pod, ip } in WORKLOADS {
-        text.push_str(&format!(
-            "  - workload_id: {id}\n    tenant: {tenant}\n    pod_uid: {pod}\n    workload_ip: {ip}\n    state: ready\n    \
-             backend: {{ hybrid: {{ file: v.sock, half_close: false }} }}\n    drain_timeout_ms: 30000\n    ports:\n      \
-             - {{ name: https, port: 443, target_port: 8080, mode: mtls, protocol: http }}\n      \
-             - {{ name: raw, port: 5432, target_port: 5432, mode: tcp, protocol: tcp }}\n    guest:\n      \
-             memory_mib: 384\n      command: [/nova/nova-lab, agent, --listen, \"{listen}\", --name, {id}, \
-             --app, \"http:8080\", --app, \"tcp-first:5432\"]\n"
-        ));
+    for workload in WORKLOADS {
+        text.push_str(&endpoint_yaml(kind, workload));
 
-        if id == X.id {
+        if workload.id == X.id {
             text.push_str(X_DEPENDENCIES);
         }
-        if id == A.id {
+        if workload.id == A.id {
             text.push_str("    credentials: [stripe]\n");
         }
     }
 
     text
+}
+
+/// Returns the entry of the `endpoints` section for a workload that runs the lab's guest agent.
+pub fn endpoint_yaml(kind: GuestKind, Workload { id, tenant, pod, ip }: Workload) -> String {
+    let listen = match kind {
+        GuestKind::Microvm => "vsock:any:16000",
+        GuestKind::Process => "unix:/run/nova/link/guest_16000",
+    };
+
+    format!(
+        "  - workload_id: {id}\n    tenant: {tenant}\n    pod_uid: {pod}\n    workload_ip: {ip}\n    state: ready\n    \
+         backend: {{ hybrid: {{ file: v.sock, half_close: false }} }}\n    drain_timeout_ms: 30000\n    ports:\n      \
+         - {{ name: https, port: 443, target_port: 8080, mode: mtls, protocol: http }}\n      \
+         - {{ name: raw, port: 5432, target_port: 5432, mode: tcp, protocol: tcp }}\n    guest:\n      \
+         memory_mib: 384\n      command: [/nova/nova-lab, agent, --listen, \"{listen}\", --name, {id}, \
+         --app, \"http:8080\", --app, \"tcp-first:5432\"]\n"
+    )
 }
 
 /// Builds a bundle from `rules.yaml` and `endpoints.yaml` in `dir`, signs it with a new key, and writes the bundle and

@@ -73,7 +73,7 @@ impl Identities {
     pub fn issue_svid(&self, workload: Workload) -> PemIdentity {
         match self {
             Self::Dev(ca) => issue(ca, DEV_TRUST_DOMAIN, workload),
-            Self::Files(files) => issue(&files.issuers()[0], FILES_TRUST_DOMAIN, workload),
+            Self::Files(files) => issue(&files.state().issuer, FILES_TRUST_DOMAIN, workload),
             Self::Spire(spire) => spire.mint_x509(&workload.spiffe_path()),
         }
     }
@@ -81,29 +81,50 @@ impl Identities {
 
 /// SVID files that can move to a new CA while the node runs. Only the lab's user can read them.
 pub struct SvidFiles {
-    workloads: &'static [Workload],
     run_dir: PathBuf,
-    /// The current and the next issuer. Both are trusted.
-    issuers: Mutex<[Ca; 2]>,
+    state: Mutex<SvidState>,
+}
+
+struct SvidState {
+    workloads: Vec<Workload>,
+    issuer: Ca,
+    /// The issuer after the next rotation, which is already trusted.
+    next_issuer: Ca,
 }
 
 impl SvidFiles {
     /// Writes an SVID for each workload to a new directory in `run_dir`.
-    pub fn create(workloads: &'static [Workload], run_dir: &Path) -> anyhow::Result<Self> {
-        let issuers = Mutex::new([new_issuer(), new_issuer()]);
-        let files = Self { workloads, run_dir: run_dir.to_owned(), issuers };
+    pub fn create(workloads: &[Workload], run_dir: &Path) -> anyhow::Result<Self> {
+        let state = SvidState { workloads: workloads.to_vec(), issuer: new_issuer(), next_issuer: new_issuer() };
+        let files = Self { run_dir: run_dir.to_owned(), state: Mutex::new(state) };
 
         fs::create_dir(files.dir())?;
-        files.write(&files.issuers());
+        files.write_all(&files.state());
         Ok(files)
     }
 
     /// Reissues all SVIDs from the next CA and removes the previous CA from the trust bundle.
     pub fn rotate(&self) {
-        let mut issuers = self.issuers();
-        issuers.swap(0, 1);
-        issuers[1] = new_issuer();
-        self.write(&issuers);
+        let mut state = self.state();
+        state.issuer = std::mem::replace(&mut state.next_issuer, new_issuer());
+        self.write_all(&state);
+    }
+
+    /// Writes an SVID for another workload.
+    pub fn add(&self, workload: Workload) {
+        let mut state = self.state();
+        state.workloads.push(workload);
+        self.write(&state.issuer, workload);
+    }
+
+    /// Deletes the SVID of a workload.
+    pub fn remove(&self, workload: Workload) -> anyhow::Result<()> {
+        self.state().workloads.retain(|other| other.pod != workload.pod);
+
+        for extension in ["crt", "key"] {
+            fs::remove_file(self.dir().join(format!("{}.{extension}", file_stem(workload))))?;
+        }
+        Ok(())
     }
 
     /// Returns the directory of the SVIDs and `bundle.pem`.
@@ -111,20 +132,28 @@ impl SvidFiles {
         self.run_dir.join("svids")
     }
 
-    fn write(&self, [current, next]: &[Ca; 2]) {
-        for &workload in self.workloads {
-            let svid = issue(current, FILES_TRUST_DOMAIN, workload);
-            svids::write_pem(&self.run_dir, &format!("{}.{}", workload.id, workload.tenant), &svid);
+    fn write_all(&self, state: &SvidState) {
+        for &workload in &state.workloads {
+            self.write(&state.issuer, workload);
         }
 
         // The bundle comes last, so that the previous CA is trusted until its SVIDs have been replaced.
-        let bundle = current.pem() + &next.pem();
+        let bundle = state.issuer.pem() + &state.next_issuer.pem();
         svids::write_file(&self.run_dir, "bundle.pem", bundle.as_bytes());
     }
 
-    fn issuers(&self) -> MutexGuard<'_, [Ca; 2]> {
-        self.issuers.lock().unwrap_or_else(PoisonError::into_inner)
+    fn write(&self, issuer: &Ca, workload: Workload) {
+        let svid = issue(issuer, FILES_TRUST_DOMAIN, workload);
+        svids::write_pem(&self.run_dir, &file_stem(workload), &svid);
     }
+
+    fn state(&self) -> MutexGuard<'_, SvidState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn file_stem(workload: Workload) -> String {
+    format!("{}.{}", workload.id, workload.tenant)
 }
 
 /// Creates a CA with a unique name.

@@ -26,6 +26,7 @@ pub mod search;
 pub mod spawn;
 pub mod switch;
 pub mod syscalls;
+pub(crate) mod usage;
 pub mod web;
 
 use std::time::{Duration, Instant};

@@ -13,8 +13,8 @@ use crate::bench::Args;
 use crate::bench::audit_log::AuditLog;
 use crate::bench::peers::Protocol;
 use crate::bench::testbed::{Proxy, Testbed, path_string};
-use crate::bench::usage::process_trees;
 use crate::lab::spawn::{run, stdout};
+use crate::lab::usage::process_trees;
 
 /// The port of every server.
 pub(super) const PORT: u16 = 7000;

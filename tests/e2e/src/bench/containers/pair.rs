@@ -13,7 +13,7 @@ use crate::bench::peers::{CALLEE, Protocol, TlsFiles, haproxy};
 use crate::bench::table::Metric;
 use crate::bench::target::ORDER;
 use crate::bench::testbed::{Proxy, Testbed, WAIT_TIMEOUT, free_address, path_string};
-use crate::bench::usage::CpuTimer;
+use crate::lab::usage::CpuTimer;
 use crate::lab::wait_for;
 
 /// One row of a case.

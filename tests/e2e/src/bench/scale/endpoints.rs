@@ -19,7 +19,7 @@ use crate::bench::table::{Metric, Table};
 use crate::bench::target::{ORDER, Target, Transport, client_config, request_head};
 use crate::bench::testbed::{Testbed, endpoint, free_address, mtls_port, spiffe_id};
 use crate::bench::upstream::{LINK_HANDSHAKES, Upstream};
-use crate::bench::usage::{CpuTimer, memory_kb};
+use crate::lab::usage::{CpuTimer, memory_kb};
 
 /// The default interval of health checks. They may come in bursts, so the measurement covers whole intervals.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(2);

@@ -5,19 +5,21 @@ use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 const WIDTH: u32 = 760;
+/// The points of a longer line would overlap, so they are not marked.
+const MAX_MARKED_POINTS: usize = 20;
 const INK: RGBColor = RGBColor(0x76, 0x7e, 0x88);
 const COLOURS: [RGBColor; 3] = [RGBColor(0x2f, 0x81, 0xf7), RGBColor(0xd9, 0x73, 0x0d), RGBColor(0x2d, 0xa4, 0x4e)];
 
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
 /// A chart of up to three named lines with the same x values.
-pub(super) struct Panel {
-    pub(super) title: &'static str,
-    pub(super) lines: Vec<(&'static str, Vec<(u32, f64)>)>,
+pub(crate) struct Panel {
+    pub(crate) title: &'static str,
+    pub(crate) lines: Vec<(&'static str, Vec<(u32, f64)>)>,
 }
 
 /// Draws labelled horizontal bars and a line at 1. Bars that cross the line have another colour.
-pub(super) fn ratios(axis: &str, bars: &[(&str, f64)]) -> anyhow::Result<String> {
+pub(crate) fn ratios(axis: &str, bars: &[(&str, f64)]) -> anyhow::Result<String> {
     let count = bars.len().max(1) as f64;
     let max = bars.iter().map(|(_, value)| *value).fold(1.0, f64::max);
 
@@ -43,7 +45,7 @@ pub(super) fn ratios(axis: &str, bars: &[(&str, f64)]) -> anyhow::Result<String>
 }
 
 /// Draws panels side by side, with evenly spaced x values.
-pub(super) fn lines(axis: &str, panels: &[Panel]) -> anyhow::Result<String> {
+pub(crate) fn lines(axis: &str, panels: &[Panel]) -> anyhow::Result<String> {
     svg(320, |area| {
         let areas = area.split_evenly((1, panels.len()));
         areas.iter().zip(panels).try_for_each(|(area, panel)| draw_panel(area, axis, panel))
@@ -68,7 +70,8 @@ fn draw_panel(area: &Area<'_>, axis: &str, panel: &Panel) -> anyhow::Result<()> 
 
     for ((name, points), colour) in panel.lines.iter().zip(COLOURS) {
         let style = colour.filled().stroke_width(2);
-        let line = LineSeries::new(points.iter().map(|(_, y)| *y).enumerate(), style).point_size(3);
+        let point_size = if points.len() > MAX_MARKED_POINTS { 0 } else { 3 };
+        let line = LineSeries::new(points.iter().map(|(_, y)| *y).enumerate(), style).point_size(point_size);
         chart.draw_series(line)?.label(*name).legend(move |(x, y)| PathElement::new([(x, y), (x + 20, y)], style));
     }
 

@@ -8,7 +8,7 @@ use anyhow::Context;
 use nix::unistd::{SysconfVar, sysconf};
 
 /// A stopwatch for the user and system time of some processes.
-pub(super) struct CpuTimer {
+pub(crate) struct CpuTimer {
     pids: Vec<u32>,
     started: Instant,
     thread_nanos: BTreeMap<PathBuf, u64>,
@@ -16,7 +16,7 @@ pub(super) struct CpuTimer {
 }
 
 impl CpuTimer {
-    pub(super) fn start(pids: &[u32]) -> anyhow::Result<Self> {
+    pub(crate) fn start(pids: &[u32]) -> anyhow::Result<Self> {
         let mut timer = Self { pids: pids.to_vec(), started: Instant::now(), thread_nanos: BTreeMap::new(), ticks: 0 };
         for pid in pids {
             timer.ticks += cpu_ticks(*pid)?;
@@ -32,7 +32,7 @@ impl CpuTimer {
     }
 
     /// Returns the average number of cores in use since the start.
-    pub(super) fn cores(&self) -> anyhow::Result<f64> {
+    pub(crate) fn cores(&self) -> anyhow::Result<f64> {
         let elapsed = self.started.elapsed();
         Ok(self.seconds()? / elapsed.as_secs_f64())
     }
@@ -41,7 +41,7 @@ impl CpuTimer {
     ///
     /// `schedstat` counts nanoseconds, but omits threads that have exited. `stat` includes them, so it provides a lower
     /// bound after allowing for the rounding of its two fields to ticks of 10 ms.
-    pub(super) fn seconds(&self) -> anyhow::Result<f64> {
+    pub(crate) fn seconds(&self) -> anyhow::Result<f64> {
         let now = Self::start(&self.pids)?;
         let before = |thread| self.thread_nanos.get(thread).copied().unwrap_or(0);
         let nanos: u64 = now.thread_nanos.iter().map(|(thread, nanos)| nanos.saturating_sub(before(thread))).sum();
@@ -52,12 +52,17 @@ impl CpuTimer {
 }
 
 /// Returns the resident memory of some processes, in kB of 1,024 bytes.
-pub(super) fn memory_kb(pids: &[u32]) -> anyhow::Result<f64> {
+pub(crate) fn memory_kb(pids: &[u32]) -> anyhow::Result<f64> {
     pids.iter().map(|pid| status_field(*pid, "VmRSS:").map(f64::from)).sum()
 }
 
+/// Like [`memory_kb`], for one process, and without the pages of its program and other files.
+pub(crate) fn anonymous_memory_kb(pid: u32) -> anyhow::Result<f64> {
+    status_field(pid, "RssAnon:").map(f64::from)
+}
+
 /// Returns the processes whose command line starts with `prefix`, and their descendants.
-pub(super) fn process_trees(prefix: &str) -> anyhow::Result<Vec<u32>> {
+pub(crate) fn process_trees(prefix: &str) -> anyhow::Result<Vec<u32>> {
     let mut found = Vec::new();
     let mut children: BTreeMap<u32, Vec<u32>> = BTreeMap::new();
     for entry in std::fs::read_dir("/proc")? {
