@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use futures_util::future::OptionFuture;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use nova_daemon::net::unix::{UnixListener, UnixStream};
 use tokio::io::AsyncReadExt;
@@ -130,8 +131,7 @@ where
         let connecting = establish();
         async move {
             let Some(mut peer) = connection else { return Some((true, Some(connecting.await))) };
-            // No data is ever sent, so this waits for EOF.
-            let _ = peer.read(&mut [0]).await;
+            closed(&mut peer).await;
             Some((false, None))
         }
     };
@@ -143,13 +143,30 @@ async fn hold_socket(socket: SocketPath) -> Infallible {
     loop {
         // Fails while the previous process is still exiting.
         if let Ok(bound) = BoundListener::new(&socket) {
-            while let Ok(stream) = bound.listener.accept().await {
-                // There is only one peer, so a new connection means that the previous one is closed.
-                drop(peer.replace(stream));
-            }
+            hold_connections(&bound.listener, &mut peer).await;
         }
         sleep(RETRY_INTERVAL).await;
     }
+}
+
+/// Keeps the peer's latest connection in `peer` until the peer closes it. Returns when accepting fails.
+async fn hold_connections(listener: &UnixListener, peer: &mut Option<UnixStream>) {
+    loop {
+        tokio::select! {
+            accepted = listener.accept() => match accepted {
+                // There is only one peer, so a new connection means that the previous one is closed.
+                Ok(stream) => *peer = Some(stream),
+                Err(_) => return,
+            },
+            Some(()) = OptionFuture::from(peer.as_mut().map(closed)) => *peer = None,
+        }
+    }
+}
+
+/// Waits until the other instance closes `peer`.
+async fn closed(peer: &mut UnixStream) {
+    // No data is ever sent, so this waits for EOF.
+    let _ = peer.read(&mut [0]).await;
 }
 
 async fn is_listening(socket: SocketPath) -> bool {
@@ -179,6 +196,8 @@ async fn accept_peer(socket: SocketPath) -> UnixStream {
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
+
+    use tokio::io::AsyncWriteExt;
 
     use super::*;
 
@@ -213,6 +232,23 @@ mod tests {
 
         drop(live);
         assert!(!socket.path.exists());
+    }
+
+    #[tokio::test]
+    async fn releases_closed_connection() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = pair(&dir, 0).socket_path("calls", &ip(1), 0);
+
+        let probe = async {
+            let mut stream = connect_to_peer(socket.clone()).await;
+            stream.shutdown().await.unwrap();
+            closed(&mut stream).await;
+        };
+
+        tokio::select! {
+            never = hold_socket(socket.clone()) => match never {},
+            released = tokio::time::timeout(TIMEOUT, probe) => released.unwrap(),
+        }
     }
 
     async fn next(events: &mut BoxStream<'static, bool>) -> Option<bool> {
