@@ -160,9 +160,22 @@ fn run_scenario(node: &mut LabNode, supervisor: &Path, seed: u64, args: &Args) -
                     .concat())
             })?,
             agreement: wait_until_settled(|| Ok(checker.check_agreement(&AuditLogs::read(node)?)))?,
-            leaks: wait_until_settled(|| Ok(ResourceSnapshot::capture(node)?.leaks_since(&baseline)))?,
+            leaks: find_leaks(node, &baseline)?,
         })
     })
+}
+
+/// Describes what the idle node holds beyond `baseline`.
+fn find_leaks(node: &LabNode, baseline: &ResourceSnapshot) -> anyhow::Result<Vec<String>> {
+    let mut leaks = wait_until_settled(|| Ok(ResourceSnapshot::capture(node)?.leaks_since(baseline)))?;
+
+    // A count does not say which socket is left, and a rare leak takes an hour to repeat.
+    if let Some(last) = leaks.last_mut() {
+        last.push_str("\nsockets of the supervisors:\n");
+        last.push_str(&resources::list_sockets(node)?);
+    }
+
+    Ok(leaks)
 }
 
 /// Runs the fault injectors and the clients until the deadline.

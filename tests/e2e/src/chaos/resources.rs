@@ -157,6 +157,16 @@ impl ResourceSnapshot {
     }
 }
 
+/// Returns the supervisors' sockets as `ss` prints them, one per line.
+pub(super) fn list_sockets(node: &LabNode) -> anyhow::Result<String> {
+    let output = run(&mut command(node.net.node, ["ss", "--all", "--numeric", "--options", "--processes"])?)?;
+    let table = String::from_utf8_lossy(&output.stdout);
+
+    let rows = table.lines().filter(|row| row.contains("nova-supervisor"));
+    let rows: Vec<_> = rows.map(|row| row.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
+    Ok(rows.join("\n"))
+}
+
 /// Removes the sockets that killed supervisors left for the addresses of removed pods. There is at most one for each
 /// address and instance, because the next pod with that address replaces it.
 pub(super) fn remove_dead_sockets(node: &LabNode) -> anyhow::Result<()> {
