@@ -304,7 +304,9 @@ fn open_feed(config: &Config, shared: &SharedState) -> Result<Arc<BundleFeed>, A
     let feed =
         Arc::new(feed.with_trust_domain(config.identity.trust_domain()).dedicated_to(config.node.dedicated.clone()));
     feed.start(SystemTime::now());
-    tokio::spawn(Arc::clone(&feed).watch());
+
+    let watch = Arc::clone(&feed).watch().map_err(system_error("failed to start the thread that loads bundles"))?;
+    tokio::spawn(watch);
     Ok(feed)
 }
 

@@ -1,10 +1,10 @@
 //! The bundle feed: rejection of invalid bundles, the on-disk store, startup and expiry.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::io::Read;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::sync::Arc;
+use std::sync::{Arc, Barrier};
 use std::time::{Duration, SystemTime};
 
 use nova_bundle::{Claims, KeyPair, SigningKey, build};
@@ -452,11 +452,40 @@ async fn detects_atomic_file_replacement() {
     let feed = node.feed();
     assert_eq!(feed.start(SystemTime::now()), FeedOutcome::Activated(5));
 
-    let watch = tokio::spawn(Arc::new(feed).watch());
+    let watch = tokio::spawn(Arc::new(feed).watch().unwrap());
     let mut changes = node.cell.watch();
     changes.mark_unchanged();
     node.publish(&node.bundle(6, ALSO_B));
     tokio::time::timeout(Duration::from_secs(20), changes.changed()).await.unwrap().unwrap();
     watch.abort();
     assert_eq!(node.active_serial(), Some(6));
+}
+
+#[tokio::test]
+async fn loads_on_one_thread() {
+    const POOL_THREADS: usize = 8;
+
+    // Idle threads in the blocking pool, as a burst of admin requests leaves them.
+    let barrier = Arc::new(Barrier::new(POOL_THREADS));
+    let mut burst = tokio::task::JoinSet::new();
+    for _ in 0..POOL_THREADS {
+        let barrier = Arc::clone(&barrier);
+        burst.spawn_blocking(move || barrier.wait());
+    }
+    burst.join_all().await;
+
+    let node = BundleFixture::with_clock(SystemTime::now());
+    let (thread_tx, mut thread_rx) = tokio::sync::mpsc::channel(1);
+    let on_activate = Box::new(move |_: &_| thread_tx.try_send(std::thread::current().id()).unwrap());
+    let feed = BundleFeed::open(&node.config, NODE, Arc::clone(&node.cell), on_activate).unwrap();
+    tokio::spawn(Arc::new(feed).watch().unwrap());
+
+    let mut threads = HashSet::new();
+    for serial in 1..=4 {
+        node.publish(&node.bundle(serial, ONLY_A));
+        let thread = tokio::time::timeout(Duration::from_secs(20), thread_rx.recv()).await.unwrap();
+        threads.insert(thread.unwrap());
+    }
+
+    assert_eq!(threads.len(), 1);
 }

@@ -29,7 +29,7 @@ impl BundleClient {
         node.config.source = BundleSource::Http(source);
         let feed = Arc::new(node.feed().with_timing(timing));
         feed.start(SystemTime::now());
-        Self { _runtime: spawn_on_new_runtime(Arc::clone(&feed).watch()), node, feed }
+        Self { _runtime: spawn_on_new_runtime(Arc::clone(&feed).watch().unwrap()), node, feed }
     }
 
     pub(crate) fn wait_until(&self, description: &str, done: impl Fn() -> bool) {

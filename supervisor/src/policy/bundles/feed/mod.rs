@@ -9,6 +9,7 @@
 //! be tested.
 
 mod expiry;
+mod loader;
 mod watch;
 
 use std::path::Path;

@@ -1,5 +1,6 @@
 //! The polling loops for the bundle file and the bundle server.
 
+use std::io;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -7,44 +8,53 @@ use nova_daemon::file_watch::PollTimer;
 use nova_daemon::secrets;
 use nova_supervisor_config::{BundleSource, HttpSource};
 
+use super::loader::Loader;
 use super::{BundleFeed, FeedOutcome};
 use crate::policy::bundles::http::{BundleClient, BundleFetchError, Fetched, jitter};
 use crate::policy::bundles::rejection::BundleLoadError;
 use crate::sync::lock;
 
 impl BundleFeed {
-    /// Polls the files or the server until the future is dropped. Runs on the control runtime, and loads bundles on its
-    /// blocking pool.
-    pub fn watch(self: Arc<Self>) -> impl Future<Output = ()> {
+    /// Polls the files or the server until the future is dropped. Runs on the control runtime, and loads bundles on a
+    /// thread of its own.
+    ///
+    /// # Errors
+    /// Fails if that thread cannot be spawned.
+    pub fn watch(self: Arc<Self>) -> io::Result<impl Future<Output = ()>> {
+        let loader = Loader::start()?;
+
         // Created at once, so that a reload request waits for the bundle even if the future has not been polled yet.
         let timer = PollTimer::default();
-        async move {
+        Ok(async move {
             match &self.source {
-                BundleSource::File(_) => self.poll_loop(timer).await,
+                BundleSource::File(_) => self.poll_loop(timer, &loader).await,
                 BundleSource::Http(source) => {
-                    let fetching = self.watch_server(source);
-                    tokio::join!(Arc::clone(&self).poll_loop(timer), fetching);
+                    let fetching = self.watch_server(source, &loader);
+                    tokio::join!(Arc::clone(&self).poll_loop(timer, &loader), fetching);
                 }
             }
-        }
+        })
     }
 
     /// Runs [`Self::fetch_loop`]. hyper and rustls copy a token, so one is sent from a thread that wipes freed memory.
-    async fn watch_server(self: &Arc<Self>, source: &HttpSource) {
+    async fn watch_server(self: &Arc<Self>, source: &HttpSource, loader: &Loader) {
         if source.token_file.is_none() {
-            return self.fetch_loop(source).await;
+            return self.fetch_loop(source, loader).await;
         }
 
         let feed = Arc::clone(self);
         let source = source.clone();
-        if let Err(error) = secrets::run("bundles", move || async move { feed.fetch_loop(&source).await }).await {
+        let loader = loader.clone();
+        let fetch = move || async move { feed.fetch_loop(&source, &loader).await };
+
+        if let Err(error) = secrets::run("bundles", fetch).await {
             let message = format!("the thread that sends the token failed: {error}; restart the supervisor");
             self.reject(&BundleLoadError::Fetch(BundleFetchError::Token(message)), SystemTime::now());
         }
     }
 
     /// Polls the server forever. Any failure only causes a backoff.
-    async fn fetch_loop(self: &Arc<Self>, source: &HttpSource) {
+    async fn fetch_loop(self: &Arc<Self>, source: &HttpSource, loader: &Loader) {
         let server = BundleClient::new(source, &self.timing);
         let mut etag = None;
         let mut failures = 0_u32;
@@ -60,8 +70,8 @@ impl BundleFeed {
                 Ok(Fetched::Bundle { bytes, etag: new_etag, supports_long_poll }) => {
                     long_poll = supports_long_poll;
                     let feed = Arc::clone(self);
-                    let outcome = tokio::task::spawn_blocking(move || feed.offer(&bytes, SystemTime::now())).await;
-                    let succeeded = matches!(outcome, Ok(FeedOutcome::Activated(_) | FeedOutcome::Unchanged));
+                    let outcome = loader.run(move || feed.offer(&bytes, SystemTime::now())).await;
+                    let succeeded = matches!(outcome, Some(FeedOutcome::Activated(_) | FeedOutcome::Unchanged));
                     // Forget the ETag of a rejected bundle so that it is fetched again. The keys, clock or disk may
                     // have been fixed by then.
                     etag = if succeeded { new_etag } else { None };
@@ -83,7 +93,7 @@ impl BundleFeed {
         }
     }
 
-    async fn poll_loop(self: Arc<Self>, mut timer: PollTimer) {
+    async fn poll_loop(self: Arc<Self>, mut timer: PollTimer, loader: &Loader) {
         loop {
             let feed = Arc::clone(&self);
             let poll = move || {
@@ -91,10 +101,7 @@ impl BundleFeed {
                 feed.poll(SystemTime::now())
             };
 
-            if tokio::task::spawn_blocking(poll).await.is_err() {
-                tracing::error!("panic while loading a bundle: keeping the active policy; report this with the bundle");
-            }
-
+            loader.run(poll).await;
             timer.wait().await;
         }
     }
