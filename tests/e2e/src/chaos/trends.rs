@@ -16,6 +16,8 @@ use crate::plot::{self, Panel};
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of samples whose median is one point of the plot.
 const SAMPLES_PER_MINUTE: usize = 60 / SAMPLE_INTERVAL.as_secs() as usize;
+/// The fraction by which any resource may grow from the second quarter of the run to the last.
+const MAX_GROWTH: f64 = 0.1;
 
 /// A process that runs for the whole test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -134,9 +136,18 @@ fn median(values: &[f64]) -> f64 {
 }
 
 impl Trend {
-    /// Returns whether the last quarter of the run used little more than the second. The first fills the caches.
+    /// Returns whether usage has stopped growing. The first quarter of the run fills the caches, and is ignored.
+    ///
+    /// A leak grows in every quarter. One small step is accepted, because the blocking pool gains a thread, with a heap
+    /// of its own, whenever more admin requests and route changes overlap than before.
     pub fn levels_off(&self) -> bool {
-        self.quarter_median(3) <= self.quarter_median(1) * (1.0 + self.resource.tolerance())
+        let second = self.quarter_median(1);
+        let third = self.quarter_median(2);
+        let fourth = self.quarter_median(3);
+        let tolerance = second * self.resource.tolerance();
+
+        let has_flat_quarter = third - second <= tolerance || fourth - third <= tolerance;
+        has_flat_quarter && fourth - second <= second * MAX_GROWTH
     }
 
     /// Returns the median of the quarter with this index, or NaN if it has no sample.
@@ -171,11 +182,12 @@ impl Daemon {
 impl Resource {
     const ALL: [Self; 3] = [Self::Memory, Self::Descriptors, Self::Tasks];
 
-    /// Returns the fraction by which the resource may grow. Counts vary with the faults that are in progress.
+    /// Returns the fraction by which the resource may grow in a quarter that is flat. Counts vary with the faults that
+    /// are in progress.
     fn tolerance(self) -> f64 {
         match self {
-            Self::Memory => 0.05,
-            Self::Descriptors | Self::Tasks => 0.1,
+            Self::Memory => 0.025,
+            Self::Descriptors | Self::Tasks => 0.05,
         }
     }
 
@@ -207,6 +219,12 @@ mod tests {
     #[test]
     fn detects_steady_growth() {
         assert!(!memory(|index| 20.0 + index / 200.0).levels_off());
+    }
+
+    #[test]
+    fn accepts_only_small_step() {
+        assert!(memory(|index| if index < 570.0 { 20.0 } else { 21.5 }).levels_off());
+        assert!(!memory(|index| if index < 570.0 { 20.0 } else { 22.5 }).levels_off());
     }
 
     #[test]
