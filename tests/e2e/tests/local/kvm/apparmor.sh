@@ -85,7 +85,7 @@ lends_nothing() {
   cp intruder nova-init
   launch=$(jq --null-input '{
     network: "own", command: ["/run/nova/bin/nova-init", "--net", "true"],
-    mounts: {stage: "stage", config: "/etc/hostname", programs: ".", link: ".", hide: []}}')
+    mounts: {stage: "stage", config: "/etc/hostname", programs: ".", link: {muxer: "."}, hide: []}}')
   contains "$(fails $wrapper $lib/nova-agent launch "$launch" <<< start)" 'unshare failed: Operation not permitted'
 
   cp /usr/bin/crun crun
