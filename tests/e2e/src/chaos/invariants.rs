@@ -230,11 +230,14 @@ impl InvariantChecker<'_> {
             // Skip requests that were sent before the clients started.
             let (Some(round), Some(span)) = (round_of(&rounds, path), span_of(&rounds, path)) else { continue };
             for Hop { direction, workload } in round.client.hops() {
-                let AuditedOutcome { forwarded: sent, denied: refused, .. } =
+                let AuditedOutcome { allowed, forwarded, denied, .. } =
                     summaries.get(&(direction, workload, path.as_str())).copied().unwrap_or_default();
-                if refused {
+
+                // A revocation closes the connection, so the caller's supervisor may retry. The instances do not load a
+                // bundle at the same instant, so one can deny an attempt while the other allows one.
+                if denied && !allowed {
                     violations.add(format!("{path} was denied at {direction} of {workload} but delivered"), span);
-                } else if !sent && !self.history.has_kill(None, span.extended_by(FLUSH_GRACE_MS)) {
+                } else if !forwarded && !self.history.has_kill(None, span.extended_by(FLUSH_GRACE_MS)) {
                     violations.add(format!("{path} was delivered but has no {direction} record for {workload}"), span);
                 }
             }
@@ -390,5 +393,18 @@ mod tests {
         let refused = REQUEST_RECORDS[1].replace("allow", "deny").replace("200", "403");
         let refused = check(&[REQUEST_RECORDS[0], &refused, CONNECTION_RECORD], true)[1].clone();
         assert!(refused[0].contains("was denied at ingress of service-a but delivered"), "{refused:?}");
+    }
+
+    #[test]
+    fn accepts_denial_only_beside_allowed_attempt() {
+        let [egress, allowed] = REQUEST_RECORDS;
+        let denied = allowed.replace("allow", "deny").replace("200", "403");
+        let failed = allowed.replace("allow", "error").replace("200", "502");
+
+        let [_, retried] = check(&[egress, &denied, allowed, CONNECTION_RECORD], false);
+        assert!(retried.is_empty(), "{retried:?}");
+
+        let [_, never_allowed] = check(&[egress, &denied, &failed, CONNECTION_RECORD], false);
+        assert!(never_allowed[0].contains("but delivered"), "{never_allowed:?}");
     }
 }

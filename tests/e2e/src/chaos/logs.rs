@@ -40,9 +40,11 @@ pub(super) struct AuditLogs {
 pub(super) struct AuditedOutcome {
     /// Number of records.
     pub(super) records: usize,
-    /// The request was forwarded.
+    /// An attempt was allowed and sent.
+    pub(super) allowed: bool,
+    /// An attempt was allowed, and may have failed before or after it was sent.
     pub(super) forwarded: bool,
-    /// The request was denied and the client received an error response.
+    /// An attempt was denied with an error response.
     pub(super) denied: bool,
 }
 
@@ -88,6 +90,7 @@ impl AuditLogs {
                 .entry((record.direction.as_str(), record.workload.as_str(), record.path.as_str()))
                 .or_default();
             outcome.records += 1;
+            outcome.allowed |= record.verdict == "allow";
             outcome.forwarded |= record.verdict == "allow" || record.verdict == "error";
             outcome.denied |= record.verdict == "deny" && record.status != 0;
         }
