@@ -99,7 +99,7 @@ jail_ends_with_parent() {
   enter_restriction
 
   launch='{"parent": 1, "network": "own", "command": ["/usr/bin/sleep", "4242"],
-    "jail": {"role": "repository_tool", "paths": {}}}'
+    "jail": {"role": "repository_tool", "paths": {}, "files": {}, "env": {}}}'
   $wrapper --pid --fork $lib/nova-agent launch "$launch" &
   eventually 'pgrep --full "^/usr/bin/sleep 4242"'
   kill -KILL $!
