@@ -167,6 +167,11 @@ fn run_phases(args: &Args, summary: &mut Summary) -> anyhow::Result<()> {
     }
 
     let selected = summary.phase("tools", |summary| select(args, &all, summary)).tests;
+    // The summary already says why every requested test was skipped.
+    if selected.is_empty() && summary.failed > 0 {
+        return Ok(());
+    }
+
     ensure!(!selected.is_empty(), "no test to run; check the filter, or add --ci or --all");
     let nextest = if args.no_nextest { None } else { find_nextest() };
 
