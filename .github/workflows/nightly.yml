@@ -27,7 +27,6 @@ jobs:
           - collector
           - images
           - agents
-          - docker
           - containment
           - node-vm
           - two-nodes

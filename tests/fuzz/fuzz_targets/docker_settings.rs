@@ -1,4 +1,4 @@
-//! Fuzzes the parsers of Docker's settings, which read Compose files and requests to the Docker API.
+//! Fuzzes the parsers of the Docker flags that `nova run` accepts.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;

@@ -3,7 +3,6 @@
 
 pub mod capture;
 pub mod direct;
-pub mod dockerfile;
 pub mod h2_frames;
 #[cfg(feature = "supervisor")]
 pub mod hello_tracker;
@@ -72,11 +71,6 @@ mod tests {
             crate::direct::check(input.requests);
             crate::direct::check_response(input.response);
         });
-    }
-
-    #[test]
-    fn dockerfile_seeds() {
-        run_seeds("dockerfile", crate::dockerfile::check);
     }
 
     #[test]

@@ -43,11 +43,6 @@ pub fn busybox() -> Image {
     Image::new().layer(layer).config("Cmd", ["sh"])
 }
 
-/// Returns a builder image for `nova build`, from the installed packages.
-pub fn builder() -> Image {
-    busybox().layer(Layer::new().program("buildah").program("crun"))
-}
-
 /// An image under construction. Equal inputs give equal digests.
 #[derive(Clone)]
 pub struct Image {

@@ -7,8 +7,8 @@ use anyhow::Context;
 use super::prerequisites::HostRequirement::{self, Kata, Root, UserNamespaces};
 use super::prerequisites::{Prerequisite, Tier};
 use crate::tools::ToolSet::{
-    self, Agents, Arm64, Cluster, Collector, Dist, Docker, Images, Installation, Interop, Kubernetes, Kvm, Lab,
-    Memcheck, Microvm, Namespaces, Nova, Registry, Spire, Switch, Systemd,
+    self, Agents, Arm64, Cluster, Collector, Dist, Images, Installation, Interop, Kubernetes, Kvm, Lab, Memcheck,
+    Microvm, Namespaces, Nova, Registry, Spire, Switch, Systemd,
 };
 
 /// The package of the whole-system tests, which has a module for each front end.
@@ -36,7 +36,6 @@ pub(super) const SUITES: &[Group] = &[
     suite("collector",   Tier::All, &[Root], &[Namespaces, Lab, Collector]),
     suite("images",      Tier::All, &[Root], &[Namespaces, Lab, Microvm, Nova, Registry, Images]),
     suite("agents",      Tier::All, &[Root, UserNamespaces], &[Namespaces, Lab, Microvm, Nova, Registry, Agents]),
-    suite("docker",      Tier::All, &[Root, UserNamespaces], &[Namespaces, Lab, Microvm, Nova, Registry, Docker]),
     suite("containment", Tier::All, &[Root], &[Namespaces, Lab, Microvm]),
     suite("node-vm",     Tier::All, &[Root], &[Namespaces, Lab, Microvm]),
     suite("two-nodes",   Tier::All, &[Root], &[Namespaces, Lab, Interop, Spire, Kubernetes, Cluster]),

@@ -388,7 +388,6 @@ mod tests {
                     ToolSet::Memcheck,
                     ToolSet::Cluster,
                     ToolSet::Dist,
-                    ToolSet::Docker,
                     ToolSet::Systemd,
                     ToolSet::Kvm,
                 ]

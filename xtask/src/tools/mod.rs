@@ -15,7 +15,7 @@ use anyhow::Context;
 
 use self::Tool::{Cached, GoClients, Kernel, Library, NodePackages, Package, Packages};
 use self::ToolSet::{
-    Agents, Arm64, Bench, Build, Cluster, Collector, Dist, Docker, Images, Installation, Interop, Kubernetes, Kvm, Lab,
+    Agents, Arm64, Bench, Build, Cluster, Collector, Dist, Images, Installation, Interop, Kubernetes, Kvm, Lab,
     LocalDemo, Memcheck, Microvm, Namespaces, Nova, Registry, Spire, Switch, Systemd,
 };
 use self::packages::PackageSet;
@@ -70,8 +70,6 @@ pub(crate) enum ToolSet {
     Arm64,
     /// Coding agents and the MCP SDKs
     Agents,
-    /// Clients of the Docker Engine API
-    Docker,
 }
 
 /// An external tool, classified by how it is installed.
@@ -104,7 +102,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Interop, Microvm, Registry], Package("busybox", "busybox-static")),
     (&[Bench], Package("haproxy", "haproxy")),
     (&[Bench], Cached(&pinned::ENVOY)),
-    (&[Agents, Bench, Docker, Interop, Registry], Package("pip3", "python3-pip")),
+    (&[Agents, Bench, Interop], Package("pip3", "python3-pip")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/requests/api.py", "python3-requests")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/jsonschema/validators.py", "python3-jsonschema")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/authlib/consts.py", "python3-authlib")),
@@ -150,7 +148,6 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Registry], Package("/usr/lib/python3/dist-packages/statsd/__init__.py", "python3-statsd")),
     (&[Registry], Package("/usr/lib/python3/dist-packages/ntplib.py", "python3-ntplib")),
     (&[Registry], Package("umoci", "umoci")),
-    (&[Docker, Images], Package("buildah", "buildah")),
     (&[Arm64, Images, Kvm, Systemd], Package("mmdebstrap", "mmdebstrap")),
     (&[Kvm], Package("ssh", "openssh-client")),
     (&[Arm64], Package(Arch::Aarch64.qemu(), "qemu-system-arm")),
@@ -192,11 +189,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Agents], Packages(&packages::MCP_TYPESCRIPT)),
     (&[Agents], Packages(&packages::CODEX)),
     (&[Agents], Packages(&packages::AIDER)),
-    (&[Registry], Packages(&packages::DOCKER_PY)),
     (&[Registry], Packages(&packages::GIT)),
-    (&[Docker], Packages(&packages::DOCKER_CLIENTS)),
-    (&[Docker], Cached(&pinned::DOCKER)),
-    (&[Docker], Cached(&pinned::DOCKER_COMPOSE)),
 ];
 
 impl Tool {

@@ -25,13 +25,6 @@ pub(crate) const CODEX: PackageSet =
     PackageSet { name: "codex", registry: Registry::Npm, packages: &[("@openai/codex", "0.177.4")] };
 pub(crate) const AIDER: PackageSet =
     PackageSet { name: "aider", registry: Registry::PyPi, packages: &[("aider-chat", "0.86.2")] };
-pub(crate) const DOCKER_PY: PackageSet =
-    PackageSet { name: "docker-py", registry: Registry::PyPi, packages: &[("docker", "7.2.0")] };
-pub(crate) const DOCKER_CLIENTS: PackageSet = PackageSet {
-    name: "docker-clients",
-    registry: Registry::PyPi,
-    packages: &[("testcontainers", "4.15.0"), ("inspect-ai", "0.3.299")],
-};
 /// Keep this at the newest release. Git gains settings that run programs, such as `hook.*` in 2.54.
 pub(crate) const GIT: PackageSet =
     PackageSet { name: "newest-git", registry: Registry::Conda, packages: &[("git", "2.56.0")] };

@@ -115,15 +115,6 @@ pub(crate) const KUBECTL: Pinned = Pinned {
 };
 pub(crate) const HELM: Pinned =
     Pinned { name: "helm", version: "4.2.0", programs: &["helm"], sources: &[Conda(&["kubernetes-helm"])] };
-pub(crate) const DOCKER: Pinned =
-    Pinned { name: "docker", version: "29.5.2", programs: &["docker"], sources: &[Conda(&["docker-cli"])] };
-/// conda-forge's build of 5.5 reports its version as `dev`, which Inspect AI rejects.
-pub(crate) const DOCKER_COMPOSE: Pinned = Pinned {
-    name: "docker-compose",
-    version: "2.40.1",
-    programs: &["docker-compose"],
-    sources: &[Conda(&["docker-compose"])],
-};
 pub(crate) const COREDNS: Pinned =
     Pinned { name: "coredns", version: "1.8.4", programs: &["coredns"], sources: &[Conda(&["coredns"])] };
 /// Debian's containerd predates the NRI version that the node agent needs.

@@ -101,18 +101,15 @@ pub(crate) fn unpack(job: &Job) -> anyhow::Result<ExitCode> {
 }
 
 /// Makes `name` refer to `image`, and tells the user.
-pub(crate) fn tag(home: &Home, name: &str, image: &Image) -> anyhow::Result<()> {
+fn tag(home: &Home, name: &str, image: &Image) -> anyhow::Result<()> {
     let replaced = nova_registry::tag(&home.images(), name, image)?;
-    print_tag(name, replaced.as_ref());
-    Ok(())
-}
 
-pub(crate) fn print_tag(name: &str, replaced: Option<&ImageDigest>) {
     let name = output::escape(name);
     match replaced {
-        Some(id) => output::note(&format!("Tagged {name}, which was {}", short_id(id))),
+        Some(id) => output::note(&format!("Tagged {name}, which was {}", short_id(&id))),
         None => output::note(&format!("Tagged {name}")),
     }
+    Ok(())
 }
 
 pub(crate) fn list(home: &Home, args: &ImagesArgs) -> anyhow::Result<()> {

@@ -1,13 +1,11 @@
 //! `nova`: runs OCI images on a local node, which it starts on first use.
 //!
 //! ```text
-//! flags or Compose file --> workload --API--> nova node --> supervisors and guests
+//! flags --> workload --API--> nova node --> supervisors and guests
 //! ```
 //!
 //! Commands parse their input, call the node and print. The node itself is in [`nova_local_node`].
 
-mod build;
-mod compose;
 mod cp;
 mod doctor;
 mod events;
@@ -26,7 +24,6 @@ mod ps;
 mod repo;
 mod rules;
 mod run;
-mod serve;
 mod terminal;
 mod usage;
 mod volume;
@@ -112,12 +109,6 @@ enum Command {
     /// Manage syscall profiles
     #[command(subcommand)]
     Profile(profile::ProfileCommand),
-    /// Start the services of a Compose file
-    Up(compose::UpArgs),
-    /// Remove the services of a Compose file
-    Down(compose::DownArgs),
-    /// Build an image from a Dockerfile, in a microVM that can reach only what you allow
-    Build(Box<build::BuildArgs>),
     /// Download or import an image
     #[command(visible_alias = "load")]
     Pull(image::PullArgs),
@@ -128,14 +119,6 @@ enum Command {
     /// Manage named volumes
     #[command(subcommand)]
     Volume(volume::VolumeCommand),
-    /// Serve the Docker Engine API on a private socket
-    ///
-    /// Docker clients can then pull and build images, run containers, execute commands and copy files in them, read
-    /// their logs and events, and create networks and volumes.
-    ///
-    /// These flags are the most that a container gets. It gets all of the grants, or none if it has the empty
-    /// label nova.allow.
-    Serve(Box<serve::ServeArgs>),
     /// Manage the local node
     #[command(subcommand)]
     Node(node::NodeCommand),
@@ -241,14 +224,10 @@ fn dispatch(home: &Home, command: Command) -> anyhow::Result<ExitCode> {
         Command::Suggest(args) => observe::suggest(home, &args),
         Command::Export(args) => rules::export(home, &args),
         Command::Profile(command) => profile::run(home, &command),
-        Command::Up(args) => compose::up(home, &args),
-        Command::Down(args) => compose::down(home, &args),
-        Command::Build(args) => build::run(home, &args),
         Command::Pull(args) => image::pull(home, &args),
         Command::Images(args) => image::list(home, &args),
         Command::Rmi(args) => image::remove(home, &args),
         Command::Volume(command) => volume::run(home, &command),
-        Command::Serve(args) => serve::run(home, &args),
         Command::Node(command) => node::run(home, &command),
         Command::Completions { shell } => manual::print_completions(shell),
         Command::Man { dir } => manual::write_pages(&dir),

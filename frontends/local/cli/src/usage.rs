@@ -9,8 +9,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Common commands", &["run", "ps", "logs", "attach", "exec", "fetch", "cp", "port-forward"]),
     ("Lifecycle commands", &["stop", "start", "restart", "kill", "wait", "events", "rm"]),
     ("Access commands", &["top", "observe", "why", "allow", "revoke", "grants", "suggest", "export", "profile"]),
-    ("Image and volume commands", &["build", "pull", "images", "rmi", "volume"]),
-    ("Compose and Docker commands", &["up", "down", "serve"]),
+    ("Image and volume commands", &["pull", "images", "rmi", "volume"]),
     ("Host commands", &["node", "doctor", "completions"]),
 ];
 /// The column at which the description of a command starts.
@@ -18,14 +17,15 @@ const DESCRIPTION_COLUMN: usize = 16;
 
 /// Docker's commands with their remedy. Each message fits one line.
 const REMEDIES: &[(&str, &str)] = &[
-    ("buildx", "use `nova build`"),
-    ("compose", "use `nova up` and `nova down`"),
+    ("build", "build with another tool, then use `nova load`"),
+    ("buildx", "build with another tool, then use `nova load`"),
+    ("compose", "use `nova run --network` for each service"),
     ("create", "`nova run` creates and starts a workload"),
     ("image", "use `nova images`, `nova pull` or `nova rmi`"),
     ("inspect", "use `nova ps --json` or `nova images --json`"),
     ("stats", "`nova top` shows traffic, but not CPU or memory"),
     ("system", "use `nova node status` or `nova doctor`"),
-    ("tag", "name an image with `nova build -t`"),
+    ("tag", "name the image before you save and load it"),
 ];
 
 /// Lists the commands of `cli` in groups. clap has only one heading for all of them.

@@ -55,6 +55,18 @@ fn follows_docker_path_rules() {
 
 #[test]
 #[ignore = "needs root and nova tools"]
+fn accepts_foreign_archive() {
+    let Some(host) = Host::enter(&accepts_foreign_archive).map(Host::rootless) else { return };
+    let image = busybox().write(&host.dir().join("busybox"));
+    host.nova(&format!("run -d --name app --isolation container {image} sleep 1d"));
+
+    // The name is absolute, and a rootless container has no such user.
+    host.script("echo text > file; tar -cP --owner 1000000 --transform 's|^|/tmp/|' file | nova cp -a - app:/");
+    assert_eq!(host.nova("exec app sh -c 'cat /tmp/file; stat -c %u /tmp/file'"), "text\n0\n");
+}
+
+#[test]
+#[ignore = "needs root and nova tools"]
 fn copies_with_exited_container() {
     let Some(host) = Host::enter(&copies_with_exited_container).map(Host::rootless) else { return };
     check_exited_workload(&host, "container");

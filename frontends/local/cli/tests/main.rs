@@ -5,10 +5,8 @@
 mod agents;
 mod api;
 mod audit_budget;
-mod build;
 mod common;
 mod compat;
-mod compose;
 mod cp;
 mod doctor;
 mod faults;
@@ -19,7 +17,6 @@ mod networks;
 mod profiles;
 mod repo;
 mod run;
-mod serve;
 mod shares;
 mod terminal;
 mod tutorial;

@@ -32,7 +32,7 @@ use self::event::{Event, may_be_failure};
 pub(crate) use self::notices::DenialNotices;
 pub(crate) use self::peer::PeerFailures;
 pub(crate) use self::suggest::{ProposeArgs, SuggestArgs, propose_profile, suggest, suggest_in_cluster};
-pub(crate) use self::summary::{build_summary, print_summary};
+pub(crate) use self::summary::print_summary;
 pub(crate) use self::top::{TopArgs, top};
 pub(crate) use self::why::{WhyArgs, why, why_in_cluster};
 use crate::output::{self, MIN_WIDTH, escape};

@@ -72,7 +72,7 @@ impl DenialNotices {
     }
 
     /// Returns the notices since the last call.
-    pub(crate) fn poll(&mut self) -> Vec<String> {
+    fn poll(&mut self) -> Vec<String> {
         log::open_added(&self.home, &mut self.logs);
 
         let mut notices = Vec::new();

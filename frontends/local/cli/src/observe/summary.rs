@@ -34,17 +34,7 @@ pub(crate) fn print_summary(home: &Home, workload: &Workload) -> anyhow::Result<
     Ok(())
 }
 
-/// Returns the summary for a builder, which is gone before the user could add a grant to it. It may be empty.
-pub(crate) fn build_summary(home: &Home, workload: &Workload) -> anyhow::Result<String> {
-    log::flush(&Instance::serving(home, workload), |name| name == workload.name)?;
-    summarize_with(&log::open_all(home)?, workload, ", or build again with a grant or a preset")
-}
-
 pub(super) fn summarize(logs: &[LogReader], workload: &Workload) -> anyhow::Result<String> {
-    summarize_with(logs, workload, ", or grant it with `nova allow ID`")
-}
-
-fn summarize_with(logs: &[LogReader], workload: &Workload, remedy: &str) -> anyhow::Result<String> {
     let (mut events, is_complete) = failures(logs, workload)?;
     events.sort_by(|a, b| b.time().cmp(a.time()));
     let total: u64 = events.iter().map(Event::count).sum();
@@ -83,7 +73,8 @@ fn summarize_with(logs: &[LogReader], workload: &Workload, remedy: &str) -> anyh
                  refused the request. Pass the credential with `--secret NAME@HOST`.\n";
     }
 
-    let advice = if groups.iter().any(|(_, event)| is_grantable(event)) { remedy } else { "" };
+    let can_grant = groups.iter().any(|(_, event)| is_grantable(event));
+    let advice = if can_grant { ", or grant it with `nova allow ID`" } else { "" };
     Ok(format!("{text}Explain one with `nova why ID`{advice}."))
 }
 

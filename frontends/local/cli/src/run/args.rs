@@ -291,7 +291,7 @@ fn parse_expose_flag(text: &str) -> Result<PortRange<ExposedPort>, SettingError>
 }
 
 /// Parses `KEY[=VALUE]`. As under Docker, an absent value is empty.
-pub(crate) fn parse_label(text: &str) -> Result<(String, String), &'static str> {
+fn parse_label(text: &str) -> Result<(String, String), &'static str> {
     match text.split_once('=').unwrap_or((text, "")) {
         ("", _) => Err("the key is empty; write KEY or KEY=VALUE"),
         (key, value) => Ok((key.to_owned(), value.to_owned())),
@@ -299,7 +299,7 @@ pub(crate) fn parse_label(text: &str) -> Result<(String, String), &'static str> 
 }
 
 /// Parses a duration or a number of seconds, and returns it in seconds, rounded up.
-pub(crate) fn parse_timeout(text: &str) -> Result<u64, humantime::DurationError> {
+fn parse_timeout(text: &str) -> Result<u64, humantime::DurationError> {
     text.parse().or_else(|_| Ok(parse_millis(text)?.div_ceil(1000)))
 }
 
@@ -312,7 +312,7 @@ fn pull_policy_parser() -> impl TypedValueParser<Value = PullPolicy> {
 }
 
 /// Lists the values for the help and for completions.
-pub(crate) fn isolation_parser() -> impl TypedValueParser<Value = Runtime> {
+fn isolation_parser() -> impl TypedValueParser<Value = Runtime> {
     PossibleValuesParser::new(["microvm", "container"]).try_map(|text| parse_isolation(&text))
 }
 

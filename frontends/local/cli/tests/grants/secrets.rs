@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use crate::common::Host;
 use crate::grants::{RUN, curl, denied, image};
+use crate::images::Cache;
 
 const USE_TOKEN: &str = "-H 'x-api-key: nova_credential_token' https://api.example.com/";
 
@@ -147,4 +148,17 @@ fn checkout_cannot_retarget_secret() {
     // The user's own link may change.
     host.script("ln -sf work/second ~/own");
     wait_until("the new value is sent", || received_token(&host) == "second-value");
+}
+
+#[test]
+fn refuses_value_in_settings() {
+    const VALUE: &str = "sk-0123456789";
+    let cache = Cache::new();
+
+    for args in [format!("-e COPY=<{VALUE}> app"), format!("app echo {VALUE}")] {
+        let mut run = cache.command(&format!("run --secret KEY@api.example.com {args}"));
+        let error = try_run(run.env("KEY", VALUE)).unwrap_err().replace("\n  ", " ");
+
+        assert!(error.contains("the value of the secret KEY") && !error.contains(VALUE), "{error}");
+    }
 }

@@ -354,7 +354,7 @@ fn explains_docker_usage_in_terms_of_flags() {
         ("run --network=host app", "host networking would bypass"),
         ("image ls", "use `nova images`"),
         ("ps --label x", "unexpected argument"),
-        ("compose up", "use `nova up`"),
+        ("build .", "then use `nova load`"),
         ("volume create ../data", "invalid volume name"),
         ("run --runtime a app", "'--runtime' found Usage:"),
         ("run --privileged app", "--privileged: privileged mode would bypass"),

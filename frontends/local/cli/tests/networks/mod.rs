@@ -3,6 +3,7 @@
 mod connections;
 mod direct_link;
 mod name_servers;
+mod peers;
 mod port_forward;
 
 use std::io::{self, BufRead, BufReader, Write};

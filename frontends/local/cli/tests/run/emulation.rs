@@ -19,17 +19,13 @@ fn refuses_emulation_without_opt_in() {
     let image = busybox().write(&host.dir().join("busybox"));
     let run = format!("run -d {image} true");
 
-    // Neither the command that starts the node nor a project's files can opt in for a workload.
+    // The command that starts the node cannot opt in for a workload.
     host.nova("node start");
-    fs::write(host.dir().join(".env"), "NOVA_ALLOW_EMULATION=1\n").unwrap();
-    fs::write(host.dir().join("compose.yaml"), format!("services: {{ app: {{ image: '{image}' }} }}")).unwrap();
 
-    for args in [&run, "up -d --yes -f compose.yaml"] {
-        let output = nova_without_variable(&host, args);
-        assert_ne!(output.code, Some(0), "{output:?}");
-        for text in ["stub: busy", "container", "--allow-emulation"] {
-            assert!(output.stderr.contains(text), "{output:?}");
-        }
+    let output = nova_without_variable(&host, &run);
+    assert_ne!(output.code, Some(0), "{output:?}");
+    for text in ["stub: busy", "container", "--allow-emulation"] {
+        assert!(output.stderr.contains(text), "{output:?}");
     }
     assert_eq!(host.nova("ps --all --quiet"), "");
     assert_eq!(host.json("images --json"), serde_json::json!([]), "the check precedes the pull");
@@ -60,16 +56,14 @@ fn reports_emulated_microvm() {
 fn only_creation_needs_opt_in() {
     let Some(host) = Host::enter(&only_creation_needs_opt_in).map(without_kvm) else { return };
     let image = busybox().write(&host.dir().join("busybox"));
-    let compose = format!("services: {{ app: {{ image: '{image}', command: sleep 1d, stop_signal: KILL }} }}");
-    fs::write(host.dir().join("compose.yaml"), &compose).unwrap();
-    host.nova("up -d --yes --allow-emulation");
+    host.nova(&format!("run -d --name app --allow-emulation --stop-signal KILL {image} sleep 1d"));
 
-    let output = nova_without_variable(&host, "up -d");
-    assert!(output.code == Some(0) && output.stderr.contains("app: running"), "{output:?}");
+    let output = nova_without_variable(&host, "restart app");
+    assert_eq!(output.code, Some(0), "{output:?}");
+    assert_eq!(host.workload("app")["state"], "running");
 
-    fs::write(host.dir().join("compose.yaml"), compose.replace("1d", "2d")).unwrap();
-    assert!(nova_without_variable(&host, "up -d --yes").stderr.contains("KVM does not work"));
-    assert_eq!(host.workload("work-app")["state"], "running");
+    let output = nova_without_variable(&host, &format!("run -d --name second {image} sleep 1d"));
+    assert!(output.stderr.contains("KVM does not work"), "{output:?}");
 }
 
 /// Switches to an ordinary user that cannot open `/dev/kvm`.

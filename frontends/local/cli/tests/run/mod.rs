@@ -68,15 +68,6 @@ fn refuses_limits_without_cgroups() {
         assert!(error.contains(&format!("{controller} limit")) && error.contains("use a microVM"), "{error}");
     }
     host.nova(&format!("{RUN} --name app --pids-limit -1 {image} true"));
-
-    let file = host.dir().join("compose.yaml");
-    let service = format!("image: '{image}', command: sleep 999, x-nova: {{isolation: container}}");
-    fs::write(&file, format!("name: shop\nservices: {{db: {{{service}}}}}")).unwrap();
-    host.nova("up --wait --yes");
-
-    fs::write(&file, format!("name: shop\nservices: {{db: {{{service}, pids_limit: 9}}}}")).unwrap();
-    assert!(host.error("up --wait --yes").contains("pids limit"));
-    host.nova("exec db true");
 }
 
 #[test]

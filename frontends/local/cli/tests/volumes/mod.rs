@@ -2,13 +2,7 @@
 
 mod shared;
 
-use std::fs;
-
-use nova_local::client::Client;
-use nova_local::home::Home;
-use nova_local_api::Remove;
 use nova_testkit::oci::{Layer, busybox};
-use rustix::mount::{MountFlags, mount_bind, mount_remount};
 use serde_json::json;
 
 use crate::common::Host;
@@ -50,60 +44,18 @@ fn removes_volumes_as_docker_does() {
 
 #[test]
 #[ignore = "needs root and nova tools"]
-fn volumes_survive_recreation() {
-    let Some(host) = Host::enter(&volumes_survive_recreation) else { return };
-    image(&host);
-    let compose = r#"services: { db: {
-        image: "oci:./image", command: sleep 9999, stop_signal: KILL, volumes: [/extra], ports: ["8080:80"],
-        x-nova: { isolation: container } } }"#;
-    let edit = |from, to| fs::write(host.dir().join("compose.yaml"), compose.replace(from, to)).unwrap();
+fn uses_created_volumes() {
+    let Some(host) = Host::enter(&uses_created_volumes).map(Host::rootless) else { return };
+    let run = format!("run --rm --isolation container -v a:/data {}", image(&host));
 
-    edit("", "");
-    host.nova("up -d --yes");
-    host.nova("exec db touch /data/row /extra/row");
-
-    // A container cannot inherit the disk of a microVM.
-    let disk = format!("{}.ext4", host.json("volume ls --json")[0]["path"].as_str().unwrap());
-    fs::write(&disk, "").unwrap();
-    edit("9999", "9998");
-    assert!(host.error("up -d --yes").contains("created for the other isolation"));
-    assert_eq!(host.workload("work-db")["state"], "running");
-    fs::remove_file(disk).unwrap();
-
-    let frozen = host.dir().join("frozen");
-    fs::create_dir(&frozen).unwrap();
-    mount_bind(&frozen, &frozen).unwrap();
-    mount_remount(&frozen, MountFlags::BIND | MountFlags::RDONLY, "").unwrap();
-    edit("/extra", "/extra, './frozen/new:/new'");
-    assert!(host.error("up -d --yes").contains("cannot share"));
-
-    // As if `nova up` were interrupted between the removal of the old workload and the creation of the new one.
-    let id = host.workload("work-db")["id"].as_str().unwrap().to_owned();
-    let client = Client::new(&Home::at(host.nova_home()).unwrap(), || {});
-    client.call(Remove { id, force: true, volumes: false, discard: false }).unwrap();
-    assert!(host.try_nova("volume prune --yes").stderr.contains("kept for the next"));
-
-    rustix::mount::unmount(&frozen, rustix::mount::UnmountFlags::DETACH).unwrap();
-    host.nova("up -d --yes");
-    host.nova("exec db ls /data/row /extra/row");
-
-    host.nova("down");
-    host.nova("up -d --yes");
-    assert_eq!(host.nova("exec db ls /data"), "seed\n");
-    assert_eq!(count(&host), 4);
-
-    host.nova("down -v");
+    host.nova("volume create a unused");
+    host.nova(&format!("{run} touch /data/kept"));
+    host.nova("volume create a");
+    assert_eq!(host.nova(&format!("{run} ls /data")), "kept\nseed\n");
     assert_eq!(count(&host), 2);
 
-    host.nova("volume prune --yes");
+    host.nova("volume rm a unused");
     assert_eq!(count(&host), 0);
-
-    // Another mount replaces an anonymous volume.
-    host.nova("up -d --yes");
-    edit("/extra", "'./extra:/extra'");
-    host.nova("up -d --yes");
-    host.nova("volume prune --yes");
-    assert_eq!(count(&host), 1);
 }
 
 #[test]
