@@ -9,8 +9,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::storage::{
-    ApproveProfile, ClaimProject, CreateVolume, DistrustPath, ImageRemoval, PruneImages, ReleaseVolumes, RemoveImage,
-    RemoveProfile, RemoveRecordings, RemoveVolume,
+    ApproveProfile, CreateVolume, DistrustPath, ImageRemoval, PruneImages, RemoveImage, RemoveProfile,
+    RemoveRecordings, RemoveVolume,
 };
 use crate::{Grant, LabelSelector, NetworkMembership, Workload, WorkloadInfo, WorkloadSpec, WorkloadStatus};
 
@@ -84,8 +84,6 @@ calls! {
     "remove_recordings": RemoveRecordings -> (),
     "create_volume": CreateVolume -> (),
     "remove_volume": RemoveVolume -> bool,
-    "release_volumes": ReleaseVolumes -> Vec<String>,
-    "claim_project": ClaimProject -> (),
     "distrust_path": DistrustPath -> (),
 }
 
@@ -101,8 +99,6 @@ impl Request {
                 | Self::RemoveRecordings(_)
                 | Self::CreateVolume(_)
                 | Self::RemoveVolume(_)
-                | Self::ReleaseVolumes(_)
-                | Self::ClaimProject(_)
                 | Self::DistrustPath(_)
         )
     }
@@ -120,9 +116,6 @@ pub struct Create {
     /// The value of each of its secrets, by credential name. Both ends use an allocator that wipes freed memory.
     #[serde(default)]
     pub secret_values: BTreeMap<String, String>,
-    /// For a Compose service, the resources that must still belong to its project.
-    #[serde(default)]
-    pub ownership: Option<Ownership>,
     /// Whether the workload is removed if this connection closes before it has been started.
     #[serde(default)]
     pub is_provisional: bool,
@@ -135,25 +128,8 @@ pub struct Create {
 impl Create {
     /// Creates a call without secrets or options.
     pub fn new(workload: WorkloadSpec) -> Self {
-        Self {
-            workload: Box::new(workload),
-            secret_values: BTreeMap::new(),
-            ownership: None,
-            is_provisional: false,
-            dry_run: false,
-        }
+        Self { workload: Box::new(workload), secret_values: BTreeMap::new(), is_provisional: false, dry_run: false }
     }
-}
-
-/// The resources of a Compose project.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Ownership {
-    /// The project's name.
-    pub project: String,
-    /// The directory that the name belongs to.
-    pub dir: PathBuf,
-    /// Its named volumes, except external ones.
-    pub volumes: Vec<String>,
 }
 
 /// The result of [`Create`].

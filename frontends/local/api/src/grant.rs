@@ -75,23 +75,10 @@ pub enum Destination {
 /// A workload as a grant names it. It need not exist.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkloadRef {
-    /// The name of a service, or of a workload of `nova run`.
+    /// Its [short name](crate::WorkloadSpec::short_name).
     pub name: String,
-    /// The scope of the name.
-    pub scope: Scope,
-}
-
-/// The workloads among which a name is looked up.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Scope {
-    /// `NAME`: the caller's project, or the workloads of `nova run` if it has none.
-    #[default]
-    Own,
-    /// `NAME.local.nova`: the workloads of `nova run`.
-    Standalone,
-    /// `NAME.PROJECT.local.nova`.
-    Project(String),
+    /// Whether it is written as `NAME.local.nova`, which no alias can take.
+    pub is_qualified: bool,
 }
 
 /// An option of a [`Grant`].
@@ -153,23 +140,13 @@ impl GrantOption {
 impl WorkloadRef {
     /// Parses a canonical host name. Returns `None` for an external host.
     pub fn parse(host: &str) -> Option<Self> {
-        let labels: Vec<_> = host.strip_suffix(WORKLOAD_SUFFIX).unwrap_or(host).split('.').collect();
-        let scope = match (labels.as_slice(), host.ends_with(WORKLOAD_SUFFIX)) {
-            ([_], false) => Scope::Own,
-            ([_], true) => Scope::Standalone,
-            ([_, project], true) => Scope::Project((*project).to_owned()),
-            _ => return None,
-        };
-        Some(Self { name: labels[0].to_owned(), scope })
-    }
-
-    /// Returns the project that this refers to for a caller in the project `own`.
-    pub fn project<'a>(&'a self, own: Option<&'a str>) -> Option<&'a str> {
-        match &self.scope {
-            Scope::Own => own,
-            Scope::Standalone => None,
-            Scope::Project(project) => Some(project),
+        let qualified = host.strip_suffix(WORKLOAD_SUFFIX);
+        let name = qualified.unwrap_or(host);
+        if name.contains('.') {
+            return None;
         }
+
+        Some(Self { name: name.to_owned(), is_qualified: qualified.is_some() })
     }
 }
 
@@ -252,11 +229,8 @@ impl fmt::Display for GrantOption {
 
 impl fmt::Display for WorkloadRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.scope {
-            Scope::Own => f.write_str(&self.name),
-            Scope::Standalone => write!(f, "{}{WORKLOAD_SUFFIX}", self.name),
-            Scope::Project(project) => write!(f, "{}.{project}{WORKLOAD_SUFFIX}", self.name),
-        }
+        let suffix = if self.is_qualified { WORKLOAD_SUFFIX } else { "" };
+        write!(f, "{}{suffix}", self.name)
     }
 }
 

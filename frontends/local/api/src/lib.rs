@@ -27,7 +27,7 @@ pub use self::storage::*;
 
 /// Incremented with every incompatible change. [`Greeting`] and [`Shutdown`] never change, so that any client can
 /// recognize and stop any node.
-pub const API_VERSION: u32 = 5;
+pub const API_VERSION: u32 = 6;
 /// Maximum length of a request, in bytes. It exceeds Linux's limit on a command and its environment.
 pub const MAX_REQUEST_LEN: u64 = 8 << 20;
 

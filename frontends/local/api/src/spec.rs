@@ -8,7 +8,7 @@ use nova_proto::ids::ImageDigest;
 use nova_proto::spec::{GuestSpec, Runtime};
 use serde::{Deserialize, Serialize};
 
-use crate::{Destination, Grant, Scope, WorkloadRef};
+use crate::{Destination, Grant};
 
 /// The tenant of all local workloads.
 pub const TENANT: &str = "local";
@@ -41,7 +41,7 @@ pub struct WorkloadSpec {
     pub max_connections: Option<u64>,
     /// The destinations that it may reach.
     pub grants: Vec<Grant>,
-    /// Its networks, by name. A name is local to its project, or to the workloads of `nova run`.
+    /// Its networks, by name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub networks: BTreeMap<String, NetworkMembership>,
     /// Whether it can have no grants, networks, published ports or callers.
@@ -55,24 +55,20 @@ pub struct WorkloadSpec {
     pub is_dedicated: bool,
     /// Whether it is removed when it exits.
     pub auto_remove: bool,
-    /// The Compose project that it belongs to.
-    pub project: Option<String>,
-    /// Its names within that project, or further names among the workloads of `nova run`.
+    /// Its further names, from `--name` and `--link`.
     pub service: Option<ServiceNames>,
-    /// Hash of the Compose service that it was created from.
-    pub service_hash: Option<String>,
 }
 
-/// The host names of a service within its project, in canonical form.
+/// The further host names of a workload, in canonical form.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ServiceNames {
     /// The single label by which grants refer to it.
     pub name: String,
     /// Commands accept this even if it could not become the workload's name.
     pub container_name: Option<String>,
-    /// Names that apply on every network, such as its `container_name` and `hostname`.
+    /// Names that apply on every network, such as a `--name` that is not a DNS label.
     pub aliases: BTreeSet<String>,
-    /// The names that only this service has for others, each with the other's `name`.
+    /// The names that only this workload has for others, each with the other's `name`.
     pub links: BTreeMap<String, String>,
 }
 
@@ -82,8 +78,6 @@ pub struct ServiceNames {
 pub struct NetworkMembership {
     /// Canonical host names that only the other members have for it.
     pub aliases: BTreeSet<String>,
-    /// See [`WorkloadSpec::is_internal`].
-    pub is_internal: bool,
     /// Whether its own calls to the other members still need grants.
     pub is_inbound_only: bool,
 }
@@ -185,21 +179,15 @@ impl WorkloadSpec {
         self.guest.image.as_deref() == Some(image.as_str())
     }
 
-    /// Returns its name within its project, or among the workloads of `nova run`.
+    /// Returns the single label by which grants refer to it.
     pub fn short_name(&self) -> &str {
         self.service.as_ref().map_or(&self.name, |service| &service.name)
     }
 
-    /// Returns the reference that means this workload in any project.
-    pub fn qualified_name(&self) -> WorkloadRef {
-        let scope = self.project.clone().map_or(Scope::Standalone, Scope::Project);
-        WorkloadRef { name: self.short_name().to_owned(), scope }
-    }
-
     /// Returns its memberships in the networks that it shares with another workload.
     pub fn shared_networks<'a>(&'a self, other: &Self) -> impl Iterator<Item = (&'a String, &'a NetworkMembership)> {
-        let is_sibling = self.project == other.project && self.name != other.name;
-        self.networks.iter().filter(move |(name, _)| is_sibling && other.networks.contains_key(*name))
+        let is_other = self.name != other.name;
+        self.networks.iter().filter(move |(name, _)| is_other && other.networks.contains_key(*name))
     }
 
     /// Returns whether it shares a network with another workload.
@@ -213,15 +201,9 @@ impl WorkloadSpec {
         Some(name)
     }
 
-    /// Returns whether it has only internal networks. None of its grants may then leave its project.
-    pub fn is_internal(&self) -> bool {
-        !self.networks.is_empty() && self.networks.values().all(|membership| membership.is_internal)
-    }
-
-    /// Returns whether one of its grants names a workload of its own project, or of `nova run` if it has none.
+    /// Returns whether one of its grants names a workload.
     pub fn names_peers(&self) -> bool {
-        let own = self.project.as_deref();
-        self.grants.iter().any(|grant| matches!(&grant.to, Destination::Workload(to) if to.project(own) == own))
+        self.grants.iter().any(|grant| matches!(&grant.to, Destination::Workload(_)))
     }
 
     /// Returns the host paths that it can write to.

@@ -65,7 +65,7 @@ pub struct RemoveRecordings {
     pub ids: BTreeSet<String>,
 }
 
-/// Creates a volume that belongs to no project, unless it exists. Its first workload determines its kind.
+/// Creates a volume, unless it exists. Its first workload determines its kind.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CreateVolume {
@@ -79,29 +79,6 @@ pub struct CreateVolume {
 pub struct RemoveVolume {
     /// The volume's name.
     pub name: String,
-}
-
-/// Makes services start with new anonymous volumes. Returns the names of the old ones, which remain.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ReleaseVolumes {
-    /// The project's name.
-    pub project: String,
-    /// One of its services, or `None` for all.
-    pub service: Option<String>,
-}
-
-/// Binds a Compose project's name to its directory.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct ClaimProject {
-    /// The project's name.
-    pub project: String,
-    /// The real path of its directory.
-    pub dir: PathBuf,
-    /// Whether to succeed even if another directory has workloads or volumes under that name.
-    #[serde(default)]
-    pub take_over: bool,
 }
 
 /// Records a path like a writable share, before a client copies a guest's files to it.

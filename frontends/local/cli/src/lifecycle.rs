@@ -2,8 +2,8 @@
 
 use anyhow::{bail, ensure};
 use nova_local::home::Home;
-use nova_local::{disk, records};
-use nova_local_api::{ReleaseVolumes, Remove, Signal, State, WaitCondition, Workload};
+use nova_local::records;
+use nova_local_api::{Remove, Signal, State, WaitCondition, Workload};
 use nova_local_client::in_parallel;
 
 use crate::{node, output};
@@ -73,20 +73,10 @@ pub(crate) fn wait(home: &Home, names: &[String]) -> anyhow::Result<()> {
 
 pub(crate) fn rm(home: &Home, args: &RmArgs) -> anyhow::Result<()> {
     let all = records::list(home)?;
-    let mut names = Vec::new();
-    for name in &args.names.names {
-        if records::select_nearby(home, &all, name)?.is_some() {
-            names.push(name.clone());
-        } else if let Ok(Some(service)) = records::select(home, &all, name) {
-            // Scripts run `nova rm -f db` before `nova run --name db`.
-            let message = format!("no workload {name:?}: to remove the service of that name, use {}", service.name);
-            ensure!(args.force, message);
-            output::note(&format!("nova: {message}"));
-        } else if !args.force {
-            // As under Docker, a missing workload is an error only without --force.
-            names.push(name.clone());
-        }
-    }
+
+    // As under Docker, a missing workload is an error only without --force.
+    let mut names = args.names.names.clone();
+    names.retain(|name| !args.force || records::select(&all, name).is_some());
 
     for_each_name(home, &names, |workload| rm_one(home, workload, args))
 }
@@ -101,12 +91,7 @@ fn rm_one(home: &Home, workload: &Workload, args: &RmArgs) -> anyhow::Result<()>
         Err(error) => return Err(error.into()),
     }
 
-    let Some(project) = &workload.project else { return Ok(()) };
-    let release = ReleaseVolumes { project: project.clone(), service: Some(workload.short_name().to_owned()) };
-    match node::client(home).call(release) {
-        Err(_) if disk::is_low(home) => Ok(()),
-        released => Ok(released.map(drop)?),
-    }
+    Ok(())
 }
 
 /// Runs `task` for all named workloads, prints those for which it succeeds, and reports every failure.
@@ -116,7 +101,7 @@ fn for_each_name(
     task: impl Fn(&Workload) -> anyhow::Result<()> + Sync,
 ) -> anyhow::Result<()> {
     let all = records::list(home)?;
-    let workloads: Vec<_> = names.iter().map(|name| records::find_in(home, &all, name)).collect();
+    let workloads: Vec<_> = names.iter().map(|name| records::find_in(&all, name)).collect();
     let results = in_parallel(&workloads, |found| -> Result<String, String> {
         let workload = found.as_ref().map_err(|error| format!("{error:#}"))?;
         task(workload).map_err(|error| format!("{error:#}"))?;

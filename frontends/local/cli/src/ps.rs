@@ -73,8 +73,6 @@ struct Listing<'a> {
     dedicated: bool,
     /// `recorded` or `enforced`, if its syscalls are supervised.
     syscalls: Option<&'a str>,
-    project: Option<&'a str>,
-    service: Option<&'a str>,
     labels: &'a Labels,
     created_at: u64,
     exposed: &'a [ExposedPort],
@@ -171,8 +169,6 @@ impl<'a> Listing<'a> {
             accel: status.is_emulated.map(|is_emulated| if is_emulated { Accel::Tcg } else { Accel::Kvm }),
             dedicated: workload.is_dedicated,
             syscalls: workload.is_supervised.then_some(syscalls),
-            project: workload.project.as_deref(),
-            service: workload.project.as_ref().map(|_| workload.short_name()),
             labels: &workload.labels,
             created_at: workload.created_at,
             exposed: &workload.exposed,

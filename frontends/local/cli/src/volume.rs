@@ -2,8 +2,7 @@
 
 use anyhow::ensure;
 use nova_local::home::Home;
-use nova_local::records;
-use nova_local::volume::{Volume, VolumeOwners, is_anonymous, list};
+use nova_local::volume::{Volume, is_anonymous, list};
 use nova_local_api::{CreateVolume, RemoveVolume};
 
 use crate::{node, output};
@@ -43,14 +42,7 @@ pub(crate) fn run(home: &Home, command: &VolumeCommand) -> anyhow::Result<()> {
             }
             Ok(())
         }
-        VolumeCommand::Ls { json: true } => {
-            let owners = VolumeOwners::load(home)?;
-            let mut volumes = list(home)?;
-            for volume in &mut volumes {
-                volume.project = owners.project(&volume.name).map(str::to_owned);
-            }
-            output::print_json(&volumes)
-        }
+        VolumeCommand::Ls { json: true } => output::print_json(&list(home)?),
         VolumeCommand::Prune { yes } => prune(home, *yes),
         VolumeCommand::Ls { json: false } => {
             let rows = list(home)?.into_iter().map(|volume| {
@@ -71,16 +63,8 @@ pub(crate) fn run(home: &Home, command: &VolumeCommand) -> anyhow::Result<()> {
 }
 
 fn prune(home: &Home, yes: bool) -> anyhow::Result<()> {
-    let owners = VolumeOwners::load(home)?;
-    let workloads = records::list(home)?;
-
-    let mut unused = Vec::new();
-    for volume in list(home)?.into_iter().filter(|volume| is_anonymous(&volume.name) && volume.used_by.is_empty()) {
-        match owners.reserved_by(&volume.name, &workloads) {
-            Some(project) => output::note(&format!("{}: kept for the next `nova up` of {project}", volume.name)),
-            None => unused.push(volume),
-        }
-    }
+    let mut unused = list(home)?;
+    unused.retain(|volume| is_anonymous(&volume.name) && volume.used_by.is_empty());
 
     if !yes && !unused.is_empty() {
         output::confirm(&format!("Delete the data of unused anonymous volumes ({})?", unused.len()))?;

@@ -11,10 +11,8 @@ use crate::note::Note;
 use crate::preset::{Preset, PresetError};
 use crate::secret::{self, SecretFlagError};
 
-/// The access that flags or a Compose file ask for, as the user wrote it.
-///
-/// Its serialized form is part of the hash of a Compose service, so renaming a field recreates all services.
-#[derive(Clone, Default, serde::Serialize)]
+/// The access that the flags ask for, as the user wrote it.
+#[derive(Clone, Default)]
 pub struct AccessRequest {
     /// Grants.
     pub allow: Vec<String>,
@@ -34,17 +32,15 @@ pub type SecretValues = Vec<(String, zeroize::Zeroizing<Vec<u8>>)>;
 pub enum AccessError {
     #[error("cannot use the preset {preset}: {cause}")]
     PresetSecret { preset: String, cause: Box<AccessError> },
+    #[error("invalid --secret {variable}: the variable is already set; remove it from -e, or list its hosts together")]
+    VariableInUse { variable: String },
+    #[error("invalid --secret {variable}: it has the same placeholder as {other}; rename one")]
+    SamePlaceholder { variable: String, other: String },
     #[error(
-        "invalid {setting} {variable}: the variable is already set; remove it from {env}, or list its hosts together"
+        "invalid --secret {variable}: no --allow names https://{host}, and a wildcard carries no secret; check the \
+         spelling of both, or add --allow https://{host} to allow every request to it"
     )]
-    VariableInUse { setting: &'static str, variable: String, env: &'static str },
-    #[error("invalid {setting} {variable}: it has the same placeholder as {other}; rename one")]
-    SamePlaceholder { setting: &'static str, variable: String, other: String },
-    #[error(
-        "invalid {setting} {variable}: no {allow} names https://{host}, and a wildcard carries no secret; check the \
-         spelling of both, or add {allow} https://{host} to allow every request to it"
-    )]
-    NoGrant { setting: &'static str, variable: String, allow: &'static str, host: String },
+    NoGrant { variable: String, host: String },
     #[error(transparent)]
     Allow(#[from] AllowError),
     #[error(transparent)]
@@ -57,13 +53,6 @@ pub enum AccessError {
     Grant(#[from] GrantError),
     #[error(transparent)]
     Rule(#[from] RuleError),
-}
-
-/// The names by which the user knows a workload's settings: its flags, or its Compose keys.
-struct SettingNames {
-    allow: &'static str,
-    secret: &'static str,
-    env: &'static str,
 }
 
 impl AccessRequest {
@@ -92,7 +81,7 @@ impl AccessRequest {
 
         let mut values = SecretValues::new();
         for flag in &self.secret {
-            let (secret, value) = secret::read(SettingNames::new(workload).secret, flag, &workload.pod_uid, shared)?;
+            let (secret, value) = secret::read(flag, &workload.pod_uid, shared)?;
             values.push((secret.credential.clone(), value));
             add_secret(workload, secret, implies_grants, on_note)?;
         }
@@ -113,15 +102,6 @@ impl AccessRequest {
     }
 }
 
-impl SettingNames {
-    fn new(workload: &WorkloadSpec) -> Self {
-        match workload.project {
-            Some(_) => Self { allow: "x-nova.allow", secret: "x-nova.secrets", env: "environment" },
-            None => Self { allow: "--allow", secret: "--secret", env: "-e" },
-        }
-    }
-}
-
 fn is_external_url(grant: &Grant) -> bool {
     matches!(grant.scheme, Scheme::Http | Scheme::Https) && matches!(grant.to, Destination::Host(_))
 }
@@ -136,7 +116,7 @@ fn add_preset_secrets(
 
     let mut values = SecretValues::new();
     for flag in missing {
-        let (secret, value) = secret::read(SettingNames::new(workload).secret, flag, &workload.pod_uid, shared)?;
+        let (secret, value) = secret::read(flag, &workload.pod_uid, shared)?;
         values.push((secret.credential.clone(), value));
         add_secret(workload, secret, false, &|_| {})?;
     }
@@ -150,19 +130,14 @@ fn add_secret(
     implies_grants: bool,
     on_note: &dyn Fn(Note<'_>),
 ) -> Result<(), AccessError> {
-    let SettingNames { allow, secret: setting, env } = SettingNames::new(workload);
     let variable = &secret.variable;
     let previous = workload.guest.env.insert(variable.clone(), nova_local::secret::placeholder(&secret));
     if previous.is_some() {
-        return Err(AccessError::VariableInUse { setting, variable: variable.clone(), env });
+        return Err(AccessError::VariableInUse { variable: variable.clone() });
     }
 
     if let Some(other) = workload.secrets.iter().find(|other| other.placeholder_name() == secret.placeholder_name()) {
-        return Err(AccessError::SamePlaceholder {
-            setting,
-            variable: variable.clone(),
-            other: other.variable.clone(),
-        });
+        return Err(AccessError::SamePlaceholder { variable: variable.clone(), other: other.variable.clone() });
     }
 
     for host in &secret.hosts {
@@ -172,10 +147,10 @@ fn add_secret(
             let has_settings = covering.any(|grant| grant.intercepts() || !grant.addresses.is_empty());
             let may_imply = implies_grants && !has_settings;
             if !may_imply {
-                return Err(AccessError::NoGrant { setting, variable: variable.clone(), allow, host: host.clone() });
+                return Err(AccessError::NoGrant { variable: variable.clone(), host: host.clone() });
             }
 
-            on_note(Note::ImpliedGrant { setting, host });
+            on_note(Note::ImpliedGrant { host });
             workload.grants.push(grant::parse(&format!("https://{host}"))?);
         }
     }

@@ -59,7 +59,7 @@ pub enum CreateError {
 
 /// Pulls the image, and has the node create the workload.
 pub fn create(node: &LocalNode, draft: Draft) -> Result<NewWorkload, CreateError> {
-    let Draft { mut workload, secrets, ownership, shared, pull } = draft;
+    let Draft { mut workload, secrets, shared, pull } = draft;
 
     check_tools(&workload)?;
     limits::check(node, &workload)?;
@@ -77,7 +77,7 @@ pub fn create(node: &LocalNode, draft: Draft) -> Result<NewWorkload, CreateError
         secret_values.insert(credential, str::from_utf8(&value)?.to_owned());
     }
 
-    let call = Create { secret_values, ownership, is_provisional: true, ..Create::new(workload) };
+    let call = Create { secret_values, is_provisional: true, ..Create::new(workload) };
     let Reply { output: created, connection } = node.client().call_and_hold(call)?;
 
     node.forward(created.notes);

@@ -7,7 +7,7 @@ use std::str::Utf8Error;
 use nova_local::compat::{self, CheckError, Refusal};
 use nova_local::shares::{ShareError, SharedPaths};
 use nova_local::volume;
-use nova_local_api::{Ownership, POD_UID_BYTES, WorkloadSpec};
+use nova_local_api::{POD_UID_BYTES, WorkloadSpec};
 use nova_proto::spec::Runtime;
 use nova_registry::PullPolicy;
 
@@ -26,8 +26,6 @@ pub struct Draft {
     pub workload: WorkloadSpec,
     /// The values of its secrets, in the same order.
     pub secrets: SecretValues,
-    /// The project that will own its volumes.
-    pub ownership: Option<Ownership>,
     /// The paths that workloads can write, for opening a local image.
     pub shared: SharedPaths,
     /// The pull policy for its image.
@@ -61,7 +59,7 @@ pub enum DraftError {
 }
 
 impl Draft {
-    /// Completes a workload from flags or from a Compose file: names it, resolves its mounts and adds its rules.
+    /// Completes a workload from flags: names it, resolves its mounts and adds its rules.
     pub fn new(
         node: &LocalNode,
         mut workload: WorkloadSpec,
@@ -93,7 +91,7 @@ impl Draft {
         let secrets = access.configure(&mut workload, &shared, &|note| node.note(note))?;
         validate(&workload)?;
 
-        let draft = Self { workload, secrets, ownership: None, shared, pull: PullPolicy::default() };
+        let draft = Self { workload, secrets, shared, pull: PullPolicy::default() };
         draft.check_secrets()?;
         Ok(draft)
     }

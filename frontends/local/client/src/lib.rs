@@ -1,4 +1,4 @@
-//! The steps that `nova run`, Compose, builds and the Docker API share to put a workload together and run it.
+//! The steps in which `nova run` puts a workload together and runs it.
 //!
 //! ```text
 //! settings + AccessRequest --> Draft --create--> NewWorkload --LocalNode::boot--> running workload

@@ -16,7 +16,7 @@ pub enum Note<'a> {
     /// A temporary workload could not be removed.
     CleanupFailed(&'a dyn Error),
     /// A secret has added a grant for its host.
-    ImpliedGrant { setting: &'a str, host: &'a str },
+    ImpliedGrant { host: &'a str },
     /// A microVM will be emulated.
     Emulation,
     /// A share contains the file of another workload's secret.
@@ -42,7 +42,7 @@ impl fmt::Display for Note<'_> {
         match *self {
             Self::Remark(text) => f.write_str(text),
             Self::CleanupFailed(error) => write!(f, "{error}"),
-            Self::ImpliedGrant { setting, host } => write!(f, "{setting} allows every request to https://{host}"),
+            Self::ImpliedGrant { host } => write!(f, "--secret allows every request to https://{host}"),
             Self::Emulation => f.write_str("warning: no KVM; emulation is slow and is not a security boundary"),
             Self::SecretInShare { name, file } => {
                 write!(f, "warning: {name} can read the secret in {}; move it out of the share", file.display())

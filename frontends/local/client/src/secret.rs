@@ -30,10 +30,10 @@ const EXAMPLE: &str = "export API_KEY and write API_KEY@api.example.com, or appe
 /// An unusable secret. The message never quotes the flag, which may contain the value.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretFlagError {
-    #[error("invalid {setting}: expected NAME@HOST, never the value itself; {EXAMPLE}")]
-    Syntax { setting: &'static str },
-    #[error("invalid {setting} {variable}: {cause}")]
-    Invalid { setting: &'static str, variable: String, cause: Box<SecretSourceError> },
+    #[error("invalid --secret: expected NAME@HOST, never the value itself; {EXAMPLE}")]
+    Syntax,
+    #[error("invalid --secret {variable}: {cause}")]
+    Invalid { variable: String, cause: Box<SecretSourceError> },
 }
 
 /// A problem with the hosts, the options or the value of a secret.
@@ -58,18 +58,13 @@ pub enum SecretSourceError {
     Io(#[from] io::Error),
 }
 
-/// Parses `flag` and reads the value. Errors name the `setting`, and do not quote `flag`, which may contain the value.
-pub(crate) fn read(
-    setting: &'static str,
-    flag: &str,
-    pod_uid: &str,
-    shared: &SharedPaths,
-) -> Result<(Secret, SecretValue), SecretFlagError> {
+/// Parses `flag` and reads the value. Errors do not quote `flag`, which may contain the value.
+pub(crate) fn read(flag: &str, pod_uid: &str, shared: &SharedPaths) -> Result<(Secret, SecretValue), SecretFlagError> {
     let Some((variable, list)) = flag.split_once('@').filter(|(name, _)| is_variable_name(name)) else {
-        return Err(SecretFlagError::Syntax { setting });
+        return Err(SecretFlagError::Syntax);
     };
 
-    let invalid = |cause| SecretFlagError::Invalid { setting, variable: variable.to_owned(), cause: Box::new(cause) };
+    let invalid = |cause| SecretFlagError::Invalid { variable: variable.to_owned(), cause: Box::new(cause) };
     let (mut secret, file) = parse(variable, list, pod_uid).map_err(invalid)?;
     let value = match file {
         Some(path) => read_file(&mut secret, path, shared),
@@ -87,7 +82,7 @@ pub(crate) fn is_replaced(flag: &str, secrets: &[Secret]) -> bool {
     secrets.iter().any(|secret| secret.variable == variable || secret.hosts.is_superset(&wanted.hosts))
 }
 
-/// Describes the source, the hosts and every option, for the user's approval.
+/// Describes the source, the hosts and every option.
 pub fn describe(secret: &Secret) -> String {
     let Secret { credential: _, variable, file, watched: _, hosts, headers, parameters, allows_app_credentials } =
         secret;

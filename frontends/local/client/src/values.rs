@@ -1,4 +1,4 @@
-//! Parses the values that flags and Compose keys have in common.
+//! Parses the durations and kinds of isolation in flags.
 
 use nova_proto::spec::Runtime;
 

@@ -6,11 +6,9 @@
 //! | `workloads/` | One [record](crate::records) per workload |
 //! | `workspaces/` | The workloads' copies of repositories |
 //! | `profiles/` | Approved syscall profiles, by image |
-//! | `shares.json`, `approvals.json` | Paths that were [shared](crate::shares); the access of Compose projects |
-//! | `serve/NAME/` | The socket of `nova serve`, and its names for containers, networks and volumes |
+//! | `shares.json` | Paths that were [shared](crate::shares) |
 //! | `declared-volumes/` | The names that were given to `nova volume create` |
 //! | `trash/` | Files that are [being deleted](crate::trash) |
-//! | `projects.json`, `volumes.json` | The directory of each [project](crate::projects); the project of each [volume](crate::volume) |
 //! | `node/` | Keys, secrets, configuration, the bundle and the daemons' logs |
 //! | `run/`, `guests/` | The node agent's run directory and guest root |
 

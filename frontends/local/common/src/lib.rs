@@ -3,7 +3,7 @@
 //! | Subject | Modules |
 //! |---|---|
 //! | The state directory | [`home`], [`disk`], [`trash`], [`pid_file`] |
-//! | A view of it that needs no daemon | [`records`], [`offline`], [`volume`], [`projects`], [`profile`] |
+//! | A view of it that needs no daemon | [`records`], [`offline`], [`volume`], [`profile`] |
 //! | Calls to the node | [`client`], [`files`], [`admin`] |
 //! | A workload's settings | [`compat`], [`grant`], [`names`], [`secret`], [`shares`] |
 //! | Their translation | [`pod`], [`rules`] |
@@ -29,7 +29,6 @@ pub mod pid_file;
 pub mod pki;
 pub mod pod;
 pub mod profile;
-pub mod projects;
 pub mod records;
 pub mod rules;
 pub mod secret;

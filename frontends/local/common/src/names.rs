@@ -1,11 +1,8 @@
 //! Resolves the names that workloads have for each other.
-//!
-//! Each Compose project is a scope, and the workloads of `nova run` form one more. A short name never leaves the
-//! caller's scope, even while no workload there has it. The same holds for the name of a network.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use nova_local_api::{Destination, Grant, Scheme, Scope, Workload, WorkloadRef, WorkloadSpec};
+use nova_local_api::{Destination, Grant, Scheme, Workload, WorkloadRef, WorkloadSpec};
 use nova_model::host::{Host, HostError};
 use nova_proto::container::HOST_ALIAS;
 
@@ -15,8 +12,8 @@ const PRIVATE_DOMAINS: [&str; 6] = ["docker", "internal", "lan", "local", "local
 /// An index of workloads by name, with which the rules of many callers are built in linear time.
 pub(crate) struct Directory<'a> {
     workloads: Vec<&'a Workload>,
-    /// Positions in `workloads`, by project and by each of [`own_names`].
-    by_name: HashMap<(Option<&'a str>, &'a str), Vec<usize>>,
+    /// Positions in `workloads`, by each of [`own_names`].
+    by_name: HashMap<&'a str, Vec<usize>>,
 }
 
 /// A name cannot be the alias of a workload.
@@ -35,16 +32,16 @@ impl<'a> Directory<'a> {
         let mut by_name: HashMap<_, Vec<_>> = HashMap::with_capacity(workloads.len());
         for (index, workload) in workloads.iter().enumerate() {
             for name in own_names(workload) {
-                by_name.entry((workload.project.as_deref(), name)).or_default().push(index);
+                by_name.entry(name).or_default().push(index);
             }
         }
 
         Self { workloads, by_name }
     }
 
-    /// Returns the workload that a grant of `caller` names.
-    pub(crate) fn callee(&self, to: &WorkloadRef, caller: &Workload) -> Option<&'a Workload> {
-        let positions = self.by_name.get(&(to.project(caller.project.as_deref()), to.name.as_str()))?;
+    /// Returns the workload that a grant names.
+    pub(crate) fn callee(&self, to: &WorkloadRef) -> Option<&'a Workload> {
+        let positions = self.by_name.get(to.name.as_str())?;
         positions.iter().map(|index| self.workloads[*index]).find(|callee| callee.short_name() == to.name)
     }
 
@@ -68,7 +65,7 @@ impl<'a> Directory<'a> {
         let mut callees = self.network_callees(caller);
         for grant in &caller.grants {
             if let Destination::Workload(to) = &grant.to
-                && let Some(callee) = self.callee(to, caller)
+                && let Some(callee) = self.callee(to)
             {
                 callees.insert(callee.name.as_str(), callee);
             }
@@ -81,7 +78,7 @@ impl<'a> Directory<'a> {
     pub(crate) fn aliases(&self, caller: &Workload, callee: &Workload) -> BTreeSet<String> {
         let mut positions = BTreeSet::<usize>::new();
         for name in own_names(callee) {
-            positions.extend(self.by_name.get(&(callee.project.as_deref(), name)).into_iter().flatten());
+            positions.extend(self.by_name.get(name).into_iter().flatten());
         }
 
         let namesakes: Vec<_> = positions.into_iter().map(|index| self.workloads[index]).collect();
@@ -112,32 +109,27 @@ pub fn parse_alias(text: &str) -> Result<String, AliasError> {
 
 /// Returns whether a grant or a network lets `caller` call `callee`.
 pub fn calls(caller: &WorkloadSpec, callee: &WorkloadSpec) -> bool {
-    caller.network_to(callee).is_some() || caller.grants.iter().any(|grant| is_grant_to(grant, caller, callee))
+    caller.network_to(callee).is_some() || caller.grants.iter().any(|grant| is_grant_to(grant, callee))
 }
 
-/// Returns whether `caller`'s `grant` is for `callee`.
-pub fn is_grant_to(grant: &Grant, caller: &WorkloadSpec, callee: &WorkloadSpec) -> bool {
-    matches!(&grant.to, Destination::Workload(to) if refers_to(to, caller, callee))
+/// Returns whether `grant` is for `callee`.
+pub fn is_grant_to(grant: &Grant, callee: &WorkloadSpec) -> bool {
+    matches!(&grant.to, Destination::Workload(to) if to.name == callee.short_name())
 }
 
 /// Returns the workload that `caller` reaches under `host`, if it has a grant.
 pub fn resolve<'a, W: AsRef<WorkloadSpec>>(host: &str, caller: &WorkloadSpec, all: &'a [W]) -> Option<&'a W> {
-    match WorkloadRef::parse(host) {
-        // The rule compiler gives this name to every workload.
-        Some(WorkloadRef { name, scope: Scope::Standalone }) => {
-            return all.iter().find(|callee| callee.as_ref().name == name);
-        }
-        Some(to) if to.scope != Scope::Own => return all.iter().find(|callee| refers_to(&to, caller, callee.as_ref())),
-        _ => {}
+    // The rule compiler gives this name to every workload.
+    if let Some(WorkloadRef { name, is_qualified: true }) = WorkloadRef::parse(host) {
+        return all.iter().find(|callee| callee.as_ref().name == name);
     }
 
-    let mut peers = all.iter().filter(|peer| peer.as_ref().project == caller.project);
     if let Some(linked) = caller.service.as_ref().and_then(|service| service.links.get(host)) {
-        return peers.find(|peer| peer.as_ref().short_name() == linked);
+        return all.iter().find(|peer| peer.as_ref().short_name() == linked);
     }
 
     // A namesake on another network must not hide a workload that the caller can reach.
-    let claims = peers.filter_map(|peer| Some((claim(peer.as_ref(), host, caller)?, peer)));
+    let claims = all.iter().filter_map(|peer| Some((claim(peer.as_ref(), host, caller)?, peer)));
     let (_, callee) = claims.min_by_key(|(claim, peer)| (!is_near(caller, peer.as_ref()), *claim))?;
     Some(callee)
 }
@@ -174,19 +166,13 @@ pub fn aliases(caller: &WorkloadSpec, callee: &WorkloadSpec, all: &[impl AsRef<W
     let mut names: BTreeSet<_> = own_names(callee).map(str::to_owned).collect();
     names.extend(caller.service.iter().flat_map(|service| service.links.keys()).cloned());
 
-    // A project's name need not be a DNS label.
-    let qualified = callee.qualified_name().to_string();
-    if callee.project.is_some() && Host::parse(&qualified).is_ok() {
-        names.insert(qualified);
-    }
-
     names.retain(|name| resolve(name, caller, all).is_some_and(|found| found.as_ref().name == callee.name));
     names.retain(|name| !is_external(name, caller));
     names
 }
 
-/// Rewrites a grant to an alias within `caller`'s scope as a grant to the service itself. A name that a public host
-/// could have keeps meaning that host.
+/// Rewrites a grant to an alias as a grant to the workload itself. A name that a public host could have keeps
+/// meaning that host.
 pub fn canonical(grant: &Grant, caller: &WorkloadSpec, all: &[impl AsRef<WorkloadSpec>]) -> Grant {
     match &grant.to {
         Destination::Host(host) if may_be_public(host) => grant.clone(),
@@ -198,7 +184,7 @@ pub fn canonical(grant: &Grant, caller: &WorkloadSpec, all: &[impl AsRef<Workloa
 pub fn prefer_workload(grant: &Grant, caller: &WorkloadSpec, all: &[impl AsRef<WorkloadSpec>]) -> Grant {
     let host = grant.to.to_string();
     let is_candidate = match &grant.to {
-        Destination::Workload(to) => !matches!(to.scope, Scope::Project(_)),
+        Destination::Workload(_) => true,
         Destination::Host(_) => {
             let is_plain = grant.addresses.is_empty() && grant.options.is_empty();
             is_plain && matches!(grant.scheme, Scheme::Tcp | Scheme::Http) && !receives_secret(&host, caller)
@@ -207,23 +193,19 @@ pub fn prefer_workload(grant: &Grant, caller: &WorkloadSpec, all: &[impl AsRef<W
     };
 
     match resolve(&host, caller, all).map(AsRef::as_ref) {
-        Some(callee) if is_candidate && callee.project == caller.project => {
-            let to = WorkloadRef { name: callee.short_name().to_owned(), scope: Scope::Own };
+        Some(callee) if is_candidate => {
+            let to = WorkloadRef { name: callee.short_name().to_owned(), is_qualified: false };
             Grant { to: Destination::Workload(to), ..grant.clone() }
         }
         _ => grant.clone(),
     }
 }
 
-/// Returns the names that `workload` claims within its scope.
+/// Returns the names that `workload` claims.
 fn own_names(workload: &WorkloadSpec) -> impl Iterator<Item = &str> {
     let service_names = workload.service.iter().flat_map(|service| service.aliases.iter().chain([&service.name]));
     let network_aliases = workload.networks.values().flat_map(|membership| &membership.aliases);
     service_names.chain(network_aliases).chain([&workload.name]).map(String::as_str)
-}
-
-fn refers_to(to: &WorkloadRef, caller: &WorkloadSpec, callee: &WorkloadSpec) -> bool {
-    to.project(caller.project.as_deref()) == callee.project.as_deref() && to.name == callee.short_name()
 }
 
 /// Returns whether `caller` has a rule for an external host of this name, which no alias may divert.

@@ -9,9 +9,7 @@ use std::path::Path;
 
 use nova_local_api::{Workload, WorkloadSpec};
 
-use crate::grant::join;
 use crate::home::{Home, StateError};
-use crate::projects::ProjectDirs;
 
 /// The extension of a record that is being removed. Renaming a file needs no free space.
 pub const REMOVED: &str = "removed";
@@ -21,8 +19,6 @@ pub const REMOVED: &str = "removed";
 pub enum LookupError {
     #[error("no workload {name:?}: see `nova ps --all`")]
     NotFound { name: String },
-    #[error("{name} is ambiguous: use {choices}")]
-    Ambiguous { name: String, choices: String },
     #[error(transparent)]
     State(#[from] StateError),
 }
@@ -100,65 +96,28 @@ pub fn list(home: &Home) -> Result<Vec<Workload>, StateError> {
 
 /// Like [`lookup`], and fails if there is none.
 pub fn find(home: &Home, name: &str) -> Result<Workload, LookupError> {
-    find_in(home, &list(home)?, name)
+    find_in(&list(home)?, name)
 }
 
 /// Like [`find`], among records that have been read.
-pub fn find_in(home: &Home, all: &[Workload], name: &str) -> Result<Workload, LookupError> {
-    select(home, all, name)?.ok_or_else(|| LookupError::NotFound { name: name.to_owned() })
+pub fn find_in(all: &[Workload], name: &str) -> Result<Workload, LookupError> {
+    select(all, name).cloned().ok_or_else(|| LookupError::NotFound { name: name.to_owned() })
 }
 
-/// Returns the workload with this name or pod UID, or else the service of this name. In a project's directory,
-/// only that project's services count, except by their `container_name`.
-///
-/// # Errors
-/// Fails if the name is ambiguous.
-pub fn lookup(home: &Home, name: &str) -> Result<Option<Workload>, LookupError> {
-    select(home, &list(home)?, name)
+/// Returns the workload with this pod UID or name, or else the one whose name was derived from it.
+pub fn lookup(home: &Home, name: &str) -> Result<Option<Workload>, StateError> {
+    Ok(select(&list(home)?, name).cloned())
 }
 
 /// Like [`lookup`], among records that have been read.
-pub fn select(home: &Home, all: &[Workload], name: &str) -> Result<Option<Workload>, LookupError> {
-    let exact = all.iter().find(|workload| workload.pod_uid == name);
-    let exact = exact.or_else(|| all.iter().find(|workload| workload.name == name));
-    if exact.is_some_and(|workload| workload.project.is_none() || workload.pod_uid == name) {
-        return Ok(exact.cloned());
-    }
+pub fn select<'a>(all: &'a [Workload], name: &str) -> Option<&'a Workload> {
+    let by_id = all.iter().find(|workload| workload.pod_uid == name);
+    let exact = by_id.or_else(|| all.iter().find(|workload| workload.name == name));
 
-    let dirs = ProjectDirs::load(home)?;
-    let current = dirs.current();
-    let is_in_scope = |workload: &Workload| is_in(workload, &current) || (current.is_empty() && exact.is_none());
-    let is_service = |workload: &Workload| {
-        let is_named = workload.short_name().eq_ignore_ascii_case(name) || has_container_name(workload, name);
-        is_named && is_in_scope(workload)
-    };
-
-    // Another project's `container_name` must not capture a command for one of these services.
-    let mut found: Vec<_> = all.iter().filter(|workload| workload.name == name || is_service(workload)).collect();
-    if found.is_empty() {
-        found.extend(all.iter().filter(|workload| has_container_name(workload, name)));
-    }
-
-    if found.len() > 1 {
-        let choices = found.iter().map(|it| if it.name == name { &it.pod_uid } else { &it.name });
-        return Err(LookupError::Ambiguous { name: name.to_owned(), choices: join(choices, " or ") });
-    }
-
-    Ok(found.into_iter().next().cloned())
-}
-
-/// Like [`select`], but accepts the name of a service only in its project's directory.
-pub fn select_nearby(home: &Home, all: &[Workload], name: &str) -> Result<Option<Workload>, LookupError> {
-    let dirs = ProjectDirs::load(home)?;
-    let is_exact = all.iter().any(|it| it.name == name || it.pod_uid == name || has_container_name(it, name));
-    if is_exact || !dirs.current().is_empty() { select(home, all, name) } else { Ok(None) }
+    exact.or_else(|| all.iter().find(|workload| has_container_name(workload, name)))
 }
 
 fn has_container_name(workload: &Workload, name: &str) -> bool {
     let own = workload.service.as_ref().and_then(|service| service.container_name.as_ref());
     own.is_some_and(|own| own.eq_ignore_ascii_case(name))
-}
-
-fn is_in(workload: &Workload, projects: &[&str]) -> bool {
-    workload.project.as_deref().is_some_and(|project| projects.contains(&project))
 }

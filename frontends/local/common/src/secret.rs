@@ -111,7 +111,7 @@ pub fn check_files(workload: &WorkloadSpec, others: &[&WorkloadSpec]) -> Result<
 
 /// Opens the current file of one of `owner`'s secrets, after the same checks as at its creation.
 ///
-/// `first_read` is its real path at that time, which the user may have approved.
+/// `first_read` is its real path at that time.
 pub fn reopen(
     home: &Home,
     file: &WatchedFile,

@@ -20,9 +20,9 @@ use crate::home::{Home, StateError};
 pub const RECORD: &str = "shares.json";
 /// Linux's `MAXSYMLINKS`.
 const MAX_SYMLINKS: usize = 40;
-/// Bounds the memory for a Compose or environment file, which may be `/dev/zero`.
+/// Bounds the memory for a preset or an environment file, which may be `/dev/zero`.
 const MAX_TEXT_BYTES: u64 = 16 << 20;
-/// Directories that are never a checkout. A Compose file can be `/dev/stdin`, and etckeeper creates `/etc/.git`.
+/// Directories that are never a checkout. An environment file can be `/dev/stdin`, and etckeeper creates `/etc/.git`.
 const SYSTEM_DIRS: [&str; 3] = ["/", "/dev", "/etc"];
 /// The target of `/dev/fd`. Its links may name pipes, so only the kernel can follow them.
 const OWN_DESCRIPTORS: &str = "/proc/self/fd";

@@ -130,9 +130,8 @@ pub(super) fn plan(
     let input = input.context("it was rejected before any rule applied").with_context(refusal)?;
     let mut proposal = local_proposal(home, event, &input, logs, only).with_context(refusal)?;
     let Some(workload) = owner(home, event)? else {
-        let advice = why::advise_without_owner(home, event, &input, Some(proposal))?;
-        let grant = advice.proposal.map(|proposal| describe(&proposal, &id)).unwrap_or_default();
-        return Ok((paragraph(&advice.text) + &grant, None));
+        let advice = why::advise_without_owner(event, Some(&proposal));
+        return Ok((paragraph(&advice) + &describe(&proposal, &id), None));
     };
 
     if only.is_none() && current_forecast(home, event, &input)?.verdict != ForecastVerdict::Deny {

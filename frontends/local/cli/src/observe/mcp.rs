@@ -29,7 +29,7 @@ pub(super) fn check_other_path(input: &Input) -> anyhow::Result<()> {
 
 /// Applies [`check_other_path`] if `caller` has a tool grant for the destination of `proposed`.
 pub(super) fn check_against_grants(proposed: &Grant, input: &Input, caller: &Workload) -> anyhow::Result<()> {
-    let has_tool_grant = caller.grants.iter().any(|grant| grant.is_mcp() && names_server(proposed, grant, caller));
+    let has_tool_grant = caller.grants.iter().any(|grant| grant.is_mcp() && names_server(proposed, grant));
     if has_tool_grant { check_other_path(input) } else { Ok(()) }
 }
 

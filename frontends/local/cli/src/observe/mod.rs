@@ -203,7 +203,7 @@ fn columns(id: &str, time: &str, name: &str, verdict: &str) -> String {
     format!("{id:8} {time:8} {:NAME_WIDTH$} {verdict:6} ", shorten(name))
 }
 
-/// Cuts out the middle of a long name, since the services of a project differ only in the end.
+/// Cuts out the middle of a long name, since generated names differ only in the end.
 fn shorten(name: &str) -> String {
     let length = name.chars().count();
     // Most of a wider terminal goes to the call.

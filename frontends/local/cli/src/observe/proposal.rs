@@ -38,19 +38,14 @@ pub(super) struct Proposal {
 }
 
 impl Proposal {
-    /// Resolves the name that `caller` dialed, and warns if it leads out of the caller's project.
+    /// Resolves the name that `caller` dialed, and says why its networks did not allow the call.
     pub(super) fn resolve(&mut self, caller: &Workload, all: &[Workload]) {
         self.grant = names::prefer_workload(&self.grant, caller, all);
 
-        let own = caller.project.as_deref();
-        if let Destination::Workload(to) = &self.grant.to
-            && to.project(own) != own
+        let callee = all.iter().find(|callee| names::is_grant_to(&self.grant, callee));
+        if let Some(callee) = callee
+            && !caller.networks.is_empty()
         {
-            self.warnings.push(format!("{} and {to} are not in the same project", caller.name));
-        }
-
-        let callee = all.iter().find(|callee| names::is_grant_to(&self.grant, caller, callee));
-        if let Some(callee) = callee.filter(|callee| callee.project == caller.project && !caller.networks.is_empty()) {
             self.warnings.push(explain_networks(caller, callee, self.grant.port));
         }
     }
@@ -177,12 +172,11 @@ impl Proposal {
 fn explain_networks(caller: &Workload, callee: &Workload, port: Option<u16>) -> String {
     let from = caller.short_name();
     let to = callee.short_name();
-    let setting = if callee.project.is_some() { "its `expose`" } else { "--expose" };
 
     match port {
         _ if !caller.shares_network(callee) => format!("{from} and {to} share no network"),
         Some(port) if !callee.offers(port) => {
-            format!("{to} does not expose port {port}; this opens it on its networks, as {setting} would")
+            format!("{to} does not expose port {port}; this opens it on its networks, as --expose would")
         }
         _ => format!("{from} shares a network with {to}, but is limited to its grants"),
     }

@@ -39,13 +39,6 @@ struct Outlook {
     flag: Option<String>,
 }
 
-/// Advice about a call of a removed workload.
-pub(super) struct Advice {
-    pub(super) text: String,
-    /// The grant that `text` introduces.
-    pub(super) proposal: Option<Proposal>,
-}
-
 /// Why a workload cannot take a call.
 struct CalleeFailure {
     reason: Code<Reason>,
@@ -145,37 +138,11 @@ pub(super) fn owner(home: &Home, event: &Event) -> anyhow::Result<Option<Workloa
     Ok(records::list(home)?.into_iter().find(|workload| workload.pod_uid == event.pod_uid()))
 }
 
-/// Says where the grant for a removed workload belongs. A service that has its name now is not granted anything,
-/// because the record does not show that it is the same service.
-pub(super) fn advise_without_owner(
-    home: &Home,
-    event: &Event,
-    input: &Input,
-    proposal: Option<Proposal>,
-) -> anyhow::Result<Advice> {
-    let name = escape(event.workload());
-    let is_preset = proposal.as_ref().is_some_and(|proposal| proposal.preset.is_some());
-    let setting = if is_preset { "x-nova.presets" } else { "x-nova.allow" };
-
-    let all = records::list(home)?;
-    let Some(service) = all.iter().find(|other| other.name == name && other.project.is_some()) else {
-        let mut text = format!("{name} no longer exists.");
-        if proposal.is_some() {
-            text += &format!(" Add this flag to its next `nova run`, or for a service, its value to `{setting}`:");
-        }
-        return Ok(Advice { text, proposal });
-    };
-
-    let text = format!("{name} has been recreated since.");
-    let Some(mut proposal) = proposal else { return Ok(Advice { text, proposal: None }) };
-    if current_forecast(home, event, input)?.verdict != ForecastVerdict::Deny {
-        return Ok(Advice { text: text + " Its rules now cover this call.", proposal: None });
-    }
-
-    proposal.resolve(service, &all);
-    let key = service.short_name();
-    let text = format!("{text} Add this flag's value to the `{setting}` of {key}, and run `nova up`:");
-    Ok(Advice { text, proposal: Some(proposal) })
+/// Says where the grant for a removed workload belongs. A workload that has its name now is not granted anything,
+/// because the record does not show that it is the same app.
+pub(super) fn advise_without_owner(event: &Event, proposal: Option<&Proposal>) -> String {
+    let advice = if proposal.is_some() { " Add this flag to its next `nova run`:" } else { "" };
+    format!("{} no longer exists.{advice}", escape(event.workload()))
 }
 
 /// Returns the grant for a call on the local node.
@@ -297,7 +264,8 @@ fn outlook_without_owner(home: &Home, logs: &[LogReader], event: &Event, input: 
         Err(_) => String::new(),
     };
 
-    let Advice { text, proposal } = advise_without_owner(home, event, input, proposal.ok())?;
+    let proposal = proposal.ok();
+    let text = advise_without_owner(event, proposal.as_ref());
     Ok(Outlook { forecast: None, text: remarks + &text, flag: proposal.as_ref().map(Proposal::flag) })
 }
 

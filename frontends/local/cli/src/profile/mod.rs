@@ -224,7 +224,7 @@ fn select<'a>(
     target: &str,
     recordings: &'a [Recording],
 ) -> anyhow::Result<(ImageDigest, Vec<&'a Recording>)> {
-    let workload = records::select_nearby(home, &records::list(home)?, target)?;
+    let workload = records::lookup(home, target)?;
     let target = workload.as_ref().map_or(target, |workload| &workload.name);
     let workload_image = match &workload {
         Some(workload) => Some(image_of(workload)?),

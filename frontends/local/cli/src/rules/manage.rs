@@ -44,7 +44,7 @@ struct Revocation {
 /// `nova grants`.
 pub(crate) fn list(home: &Home, args: &GrantsArgs) -> anyhow::Result<()> {
     let all = records::list(home)?;
-    let workload = records::find_in(home, &all, &args.name)?;
+    let workload = records::find_in(&all, &args.name)?;
     let peers: Vec<_> = all.iter().filter(|peer| workload.network_to(peer).is_some()).collect();
     if args.json {
         let implied = peers.iter().map(|peer| peer.short_name().to_owned());
@@ -53,8 +53,6 @@ pub(crate) fn list(home: &Home, args: &GrantsArgs) -> anyhow::Result<()> {
 
     if workload.is_offline {
         output::print("# Its network is `none`, so it can have no grants\n")?;
-    } else if workload.is_internal() {
-        output::print("# Its networks are internal, so it can have no external grants\n")?;
     }
 
     for peer in peers {
@@ -75,7 +73,7 @@ pub(crate) fn list(home: &Home, args: &GrantsArgs) -> anyhow::Result<()> {
 /// `nova allow NAME GRANT...`.
 pub(crate) fn allow(home: &Home, name: &str, texts: &[String], presets: &[String]) -> anyhow::Result<()> {
     let all = records::list(home)?;
-    let workload = records::find_in(home, &all, name)?;
+    let workload = records::find_in(&all, name)?;
     let shared = SharedPaths::load(home)?.with_mounts(&workload.guest.mounts);
 
     let mut grants = Vec::new();

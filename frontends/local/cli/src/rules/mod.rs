@@ -27,9 +27,8 @@ pub(crate) struct RuleArgs {
     /// https://api.example.com/v1/**'. Append ' addresses=CIDR' for a name with private addresses, or ' websocket' to
     /// allow upgrades. Append ' tools=search,read' to the URL of an MCP server to allow only these tools.
     ///
-    /// A service of a Compose project is SERVICE.PROJECT.local.nova. A server on this machine is
-    /// host.docker.internal:PORT, and '*' is every public host. Grants add up, so a narrow one does not limit a
-    /// wider one.
+    /// A server on this machine is host.docker.internal:PORT, and '*' is every public host. Grants add up, so a narrow
+    /// one does not limit a wider one.
     #[arg(long, value_name = "GRANT")]
     allow: Vec<String>,
     /// Allow a package registry, a model API, or the grants in a file

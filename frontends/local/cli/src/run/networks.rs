@@ -6,7 +6,7 @@ use anyhow::{anyhow, ensure};
 use nova_local::compat::Refusal;
 use nova_local::names;
 use nova_local::rules::slug;
-use nova_local_api::{Destination, Grant, NetworkMembership, Scheme, Scope, ServiceNames, WorkloadRef, WorkloadSpec};
+use nova_local_api::{Destination, Grant, NetworkMembership, Scheme, ServiceNames, WorkloadRef, WorkloadSpec};
 use sha2::{Digest, Sha256};
 
 #[derive(clap::Args)]
@@ -45,7 +45,7 @@ impl NetworkArgs {
     /// Sets the networks and links of a workload that has its name and its other grants.
     pub(super) fn configure(&self, workload: &mut WorkloadSpec) -> anyhow::Result<()> {
         let aliases: BTreeSet<_> = self.network_alias.iter().cloned().collect();
-        let membership = NetworkMembership { aliases, is_inbound_only: workload.names_peers(), is_internal: false };
+        let membership = NetworkMembership { aliases, is_inbound_only: workload.names_peers() };
         for network in &self.network {
             match network.as_str() {
                 "bridge" | "default" => {}
@@ -73,7 +73,7 @@ impl NetworkArgs {
 
 impl Link {
     fn add_to(&self, workload: &mut WorkloadSpec) {
-        let to = WorkloadRef { name: self.target.clone(), scope: Scope::Own };
+        let to = WorkloadRef { name: self.target.clone(), is_qualified: false };
         workload.grants.push(Grant::new(Scheme::Tcp, Destination::Workload(to), None));
 
         if let Some(alias) = &self.alias {

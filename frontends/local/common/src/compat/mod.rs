@@ -1,4 +1,4 @@
-//! Docker's container settings, for `nova run`, Compose files and the Docker API.
+//! Docker's container settings, as `nova run` accepts them.
 //!
 //! A restriction is enforced or [refused](Refusal). A privilege that is not given, or a hint that has no effect,
 //! produces a [warning](warnings). Nothing here reads a file or a variable.

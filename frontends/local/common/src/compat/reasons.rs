@@ -5,7 +5,7 @@
 pub enum Refusal {
     #[error("host networking would bypass the policy; publish ports, and allow host.docker.internal:PORT")]
     HostNetwork,
-    #[error("privileged mode would bypass the sandbox; remove it, or use `nested` for user namespaces")]
+    #[error("privileged mode would bypass the sandbox; remove it, or use --nested for user namespaces")]
     Privileged,
     #[error("workloads cannot use the host's devices or GPUs; remove it")]
     Devices,
@@ -36,7 +36,7 @@ pub enum Refusal {
 pub enum Ignored {
     #[error("has no effect: the host's name servers resolve all allowed names")]
     Dns,
-    #[error("has no effect: the workload stays confined; `nested` permits user namespaces")]
+    #[error("has no effect: the workload stays confined; --nested permits user namespaces")]
     Unconfined,
     #[error("has no effect: all workloads have the same weight")]
     Weight,

@@ -14,14 +14,13 @@ pub struct FileLimit(u64);
 /// A workload asks for more connections than the node has descriptors for.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "{workload} cannot have {requested} connections, because the node may open only {files} files: lower {setting} to \
-     {budget}, or {REMEDY}"
+    "{workload} cannot have {requested} connections, because the node may open only {files} files: lower \
+     --max-connections to {budget}, or {REMEDY}"
 )]
 pub struct FileLimitError {
     workload: String,
     requested: u64,
     files: u64,
-    setting: &'static str,
     budget: u64,
 }
 
@@ -51,10 +50,9 @@ impl FileLimit {
     pub fn check(self, workload: &WorkloadSpec) -> Result<(), FileLimitError> {
         let Some(requested) = workload.max_connections else { return Ok(()) };
         let budget = self.connection_budget();
-        let setting = if workload.project.is_some() { "x-nova.max_connections" } else { "--max-connections" };
 
         if requested > budget {
-            return Err(FileLimitError { workload: workload.name.clone(), requested, files: self.0, setting, budget });
+            return Err(FileLimitError { workload: workload.name.clone(), requested, files: self.0, budget });
         }
         Ok(())
     }

@@ -24,13 +24,6 @@ pub enum RuleError {
     AliasNotCanonical { alias: String },
     #[error("the network of {name} is `none`, so it can have no grants, other networks or published ports")]
     Offline { name: String },
-    #[error("all networks of {name} are internal, so it cannot call {grant}: add it to another network")]
-    LeavesInternalNetwork { name: String, grant: String },
-    #[error(
-        "{project} would need {count} rules between its workloads, and can have {max}: expose fewer \
-         ports, or use smaller networks"
-    )]
-    TooManyRules { project: String, count: usize, max: usize },
     #[error("the workload has just been removed")]
     Removed,
     #[error("{plain} conflicts with {secure}: a port serves either HTTP or HTTPS, so use one scheme")]

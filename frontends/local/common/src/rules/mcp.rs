@@ -8,7 +8,7 @@ use super::error::RuleError;
 pub(super) fn check(workload: &WorkloadSpec) -> Result<(), RuleError> {
     for tool_grant in workload.grants.iter().filter(|grant| grant.is_mcp()) {
         for other in &workload.grants {
-            if names_server(other, tool_grant, workload) && may_reach_path(other, tool_grant) {
+            if names_server(other, tool_grant) && may_reach_path(other, tool_grant) {
                 return Err(RuleError::WiderThanTools { other: other.to_string(), tool_grant: tool_grant.to_string() });
             }
         }
@@ -23,9 +23,8 @@ pub fn check_networks(workload: &WorkloadSpec) -> Result<(), RuleError> {
     let Some((network, _)) = open else { return Ok(()) };
 
     let name = &workload.name;
-    let project = workload.project.as_deref();
     for grant in &workload.grants {
-        let may_be_peer = matches!(&grant.to, Destination::Workload(to) if to.project(project) == project);
+        let may_be_peer = matches!(&grant.to, Destination::Workload(_));
         if grant.is_mcp() && may_be_peer {
             return Err(RuleError::ToolsOnNetwork {
                 network: network.to_owned(),
@@ -38,13 +37,10 @@ pub fn check_networks(workload: &WorkloadSpec) -> Result<(), RuleError> {
     Ok(())
 }
 
-/// Returns whether `grant` is for the server of `tool_grant`, by its name, domain or range. Both belong to `caller`.
-pub fn names_server(grant: &Grant, tool_grant: &Grant, caller: &WorkloadSpec) -> bool {
-    let project = caller.project.as_deref();
+/// Returns whether `grant` is for the server of `tool_grant`, by its name, domain or range.
+pub fn names_server(grant: &Grant, tool_grant: &Grant) -> bool {
     let has_destination = match (&grant.to, &tool_grant.to) {
-        (Destination::Workload(to), Destination::Workload(server)) => {
-            to.name == server.name && to.project(project) == server.project(project)
-        }
+        (Destination::Workload(to), Destination::Workload(server)) => to.name == server.name,
         (Destination::Range(range), Destination::Range(server)) => range.contains(server) || server.contains(range),
         (to, Destination::Host(server)) => to.includes(server),
         _ => false,

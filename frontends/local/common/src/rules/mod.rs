@@ -12,7 +12,7 @@ mod translate;
 use std::borrow::Borrow;
 
 use nova_engine::Policy;
-use nova_local_api::{Destination, ExposedPort, Grant, Scope, Workload, WorkloadRef, WorkloadSpec};
+use nova_local_api::{Destination, ExposedPort, Grant, Workload, WorkloadRef, WorkloadSpec};
 use nova_policy::spec::{RuleSpec, RulesSpec};
 
 pub use self::error::RuleError;
@@ -98,9 +98,7 @@ pub fn inactive_cause(grant: &Grant, caller: &WorkloadSpec, all: &[impl Borrow<W
     let port = grant.port.map_or("PORT".to_owned(), |port| port.to_string());
     let expose = format!("--expose {port}{}", if grant.is_inspected() { "/http" } else { "" });
 
-    if let Some(callee) =
-        all.iter().map(Borrow::<Workload>::borrow).find(|callee| names::is_grant_to(grant, caller, callee))
-    {
+    if let Some(callee) = all.iter().map(Borrow::<Workload>::borrow).find(|callee| names::is_grant_to(grant, callee)) {
         if callee.is_offline {
             return Some(format!("the network of {to} is `none`"));
         }
@@ -111,21 +109,7 @@ pub fn inactive_cause(grant: &Grant, caller: &WorkloadSpec, all: &[impl Borrow<W
         return if has_port { None } else { Some(format!("{to} was not started with {expose}")) };
     }
 
-    let project = to.project(caller.project.as_deref());
-    let mut cause = match project {
-        Some(project) => format!("project {project} has no service {name}"),
-        None => format!("there is no workload {name}; start it with --name {name} {expose}"),
-    };
-
-    if let Some(other) =
-        all.iter().map(Borrow::<Workload>::borrow).find(|other| other.name == *name || other.short_name() == name)
-    {
-        let origin = other.project.as_ref().map_or("`nova run`".to_owned(), |project| format!("project {project}"));
-        let remedy = format!("{name} of {origin} must be allowed and called as {}", other.qualified_name());
-        cause = if project.is_some() { format!("{cause}; {remedy}") } else { remedy };
-    }
-
-    Some(cause)
+    Some(format!("there is no workload {name}; start it with --name {name} {expose}"))
 }
 
 /// Checks one grant with the rule compiler.
@@ -133,7 +117,7 @@ pub fn check_grant(grant: &Grant) -> Result<(), RuleError> {
     let name = "app".to_owned();
     let mut grant = grant.clone();
     if let Destination::Workload(to) = &mut grant.to {
-        *to = WorkloadRef { name: name.clone(), scope: Scope::Own };
+        *to = WorkloadRef { name: name.clone(), is_qualified: false };
     }
 
     let exposed = vec![ExposedPort { port: grant.port.unwrap_or(1), protocol: "http".to_owned() }];

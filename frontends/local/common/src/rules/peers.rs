@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use nova_local_api::{Destination, Workload, WorkloadSpec};
+use nova_local_api::{Workload, WorkloadSpec};
 use nova_model::MAX_PORTS;
 
 use super::error::RuleError;
@@ -15,11 +15,6 @@ use crate::names;
 const COMMON_PORTS: [u16; 5] = [80, 3000, 5000, 8000, 8080];
 /// The number of peers from which no ports are guessed. Each port adds a rule for each peer.
 const MAX_PEERS_FOR_GUESS: usize = 12;
-/// The most rules between the workloads of one project. All projects share a supervisor, and would wait for a huge
-/// bundle. It is enough for 90 services with one port each.
-const MAX_PROJECT_RULES: usize = 8192;
-/// The number of aliases that cost about as much as the rest of a rule.
-const ALIASES_PER_RULE: usize = 4;
 
 /// Checks the names of a workload's networks, and that it has no access that they rule out.
 pub(crate) fn check(workload: &WorkloadSpec) -> Result<(), RuleError> {
@@ -43,44 +38,7 @@ pub(crate) fn check(workload: &WorkloadSpec) -> Result<(), RuleError> {
         }
     }
 
-    let own = workload.project.as_deref();
-    let is_in_scope = |to: &Destination| matches!(to, Destination::Workload(to) if to.project(own) == own);
-    if workload.is_internal()
-        && let Some(grant) = workload.grants.iter().find(|grant| !is_in_scope(&grant.to))
-    {
-        return Err(RuleError::LeavesInternalNetwork { name: name.to_owned(), grant: grant.to_string() });
-    }
-
     Ok(())
-}
-
-/// Fails if a new or changed workload gives its project too many rules. `all` may have its previous version.
-pub fn check_rule_count(workload: &Workload, all: &[&Workload]) -> Result<(), RuleError> {
-    let Some(project) = &workload.project else { return Ok(()) };
-    let others = all.iter().copied().filter(|other| other.project == workload.project && other.name != workload.name);
-    let members: Vec<_> = others.chain([workload]).collect();
-
-    let count: usize = members.iter().map(|callee| count_rules_to(callee, &members)).sum();
-    if count > MAX_PROJECT_RULES {
-        return Err(RuleError::TooManyRules { project: project.to_owned(), count, max: MAX_PROJECT_RULES });
-    }
-    Ok(())
-}
-
-fn count_rules_to(callee: &Workload, callers: &[&Workload]) -> usize {
-    let ports = callee.offered_ports().count();
-    let aliases: usize = callee.networks.values().map(|membership| membership.aliases.len()).sum();
-
-    let mut count = 0;
-    for caller in callers {
-        let grants = caller.grants.iter().filter(|grant| names::is_grant_to(grant, caller, callee));
-        count += grants.map(|grant| if grant.port.is_some() { 1 } else { ports }).sum::<usize>();
-        if caller.network_to(callee).is_some() {
-            count += ports;
-        }
-    }
-
-    count * (1 + aliases / ALIASES_PER_RULE)
 }
 
 /// Sets the [`Workload::network_ports`] of a new workload.
@@ -114,7 +72,7 @@ pub fn missing_ports(caller: &Workload, callee: &Workload, all: &[&Workload]) ->
     let mut ports = BTreeSet::new();
     let mut may_call_any_port = caller.network_to(callee).is_some();
     for grant in caller.grants.iter().filter(|grant| !grant.is_inspected()) {
-        if names::is_grant_to(grant, caller, callee) {
+        if names::is_grant_to(grant, callee) {
             ports.extend(grant.port);
             may_call_any_port |= grant.port.is_none();
         }
@@ -187,54 +145,36 @@ mod tests {
     use super::*;
     use crate::grant;
 
-    fn member(name: &str, membership: NetworkMembership) -> Workload {
+    fn member(name: &str) -> Workload {
         Workload::from(WorkloadSpec {
             name: name.to_owned(),
-            networks: [("net".to_owned(), membership)].into(),
+            networks: [("net".to_owned(), NetworkMembership::default())].into(),
             ..WorkloadSpec::default()
         })
     }
 
     #[test]
     fn infers_ports_from_both_sides() {
-        let mut web = member("web", NetworkMembership::default());
+        let mut web = member("web");
         let env = [("URL", "pg://db:1@DB:2/x,mydb:3"), ("A_HOST", "db"), ("A_PORT", "4")];
         web.spec.guest.env = env.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
 
-        let mut db = member("db", NetworkMembership::default());
+        let mut db = member("db");
         db.spec.guest.command = vec!["serve --port=5 -b 0.0.0.0:6 --admin 127.0.0.1:7".to_owned()];
         infer_ports(&mut db, &[&web]);
         assert_eq!(db.network_ports, [2, 4, 5, 6].into());
 
-        web.spec.project = Some("other".to_owned());
+        web.spec.networks.clear();
         infer_ports(&mut db, &[&web]);
         assert_eq!(db.network_ports, [5, 6].into());
     }
 
     #[test]
-    fn bounds_rules_of_project() {
-        let mut members: Vec<_> =
-            (0..7).map(|index| member(&format!("m{index}"), NetworkMembership::default())).collect();
-        for member in &mut members {
-            member.spec.project = Some("shop".to_owned());
-            member.network_ports = (1..=256).collect();
-        }
+    fn offline_workload_has_no_access() {
+        let offline = WorkloadSpec { is_offline: true, ..WorkloadSpec::default() };
+        check(&offline).unwrap();
 
-        let all: Vec<_> = members.iter().collect();
-        check_rule_count(all[0], &all[..6]).unwrap();
-        check_rule_count(all[6], &all[..6]).unwrap_err();
-    }
-
-    #[test]
-    fn internal_network_excludes_outside_grants() {
-        let mut web = member("web", NetworkMembership { is_internal: true, ..NetworkMembership::default() });
-        for (text, is_valid) in [("db", true), ("example.com", false), ("db.bank.local.nova", false)] {
-            web.spec.grants = vec![grant::parse(text).unwrap()];
-            assert_eq!(check(&web).is_ok(), is_valid, "{text}");
-        }
-
-        web.spec.networks.insert("front".to_owned(), NetworkMembership::default());
-        check(&web).unwrap();
-        check(&Workload::from(WorkloadSpec { is_offline: true, networks: [].into(), ..web.spec })).unwrap_err();
+        check(&WorkloadSpec { grants: vec![grant::parse("db").unwrap()], ..offline.clone() }).unwrap_err();
+        check(&WorkloadSpec { networks: member("web").spec.networks, ..offline }).unwrap_err();
     }
 }

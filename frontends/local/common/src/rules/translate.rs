@@ -5,8 +5,8 @@ use std::fmt;
 
 use ipnet::IpNet;
 use nova_local_api::{
-    Destination, ExposedPort, Forward, Grant, GrantOption, HTTPS_PORT, Scheme, Scope, Secret, TENANT, Workload,
-    WorkloadRef, WorkloadSpec,
+    Destination, ExposedPort, Forward, Grant, GrantOption, HTTPS_PORT, Scheme, Secret, TENANT, Workload, WorkloadRef,
+    WorkloadSpec,
 };
 use nova_policy::rules::MAX_ALIASES;
 use nova_policy::spec::{
@@ -105,7 +105,7 @@ fn egress_rules<'a>(workload: &'a Workload, directory: &Directory<'_>) -> Vec<Eg
     let granted = rules.len();
     for callee in directory.network_callees(workload).into_values() {
         let network = workload.network_to(callee).unwrap_or_default();
-        let to = WorkloadRef { name: callee.short_name().to_owned(), scope: Scope::Own };
+        let to = WorkloadRef { name: callee.short_name().to_owned(), is_qualified: false };
         let grant = Grant::new(Scheme::Tcp, Destination::Workload(to), None);
 
         for (port, mut spec) in callee_rules(&grant, workload, callee, directory) {
@@ -128,7 +128,7 @@ fn egress_rules<'a>(workload: &'a Workload, directory: &Directory<'_>) -> Vec<Eg
 /// Returns the rule for each port that `grant` covers.
 fn rules_by_port(grant: &Grant, caller: &Workload, directory: &Directory<'_>) -> Vec<(Option<u16>, RuleSpec)> {
     let Destination::Workload(to) = &grant.to else { return vec![(grant.port, grant_rule(grant))] };
-    let Some(callee) = directory.callee(to, caller) else { return Vec::new() };
+    let Some(callee) = directory.callee(to) else { return Vec::new() };
     callee_rules(grant, caller, callee, directory)
 }
 

@@ -17,7 +17,7 @@ use nova_engine::engine::TestVector;
 use nova_local::home::{Home, StateError, write_private};
 use nova_local::pod::{self, KEY_ID, NODE_ID, TRUST_DOMAIN};
 use nova_local::rules::part::{self, CallGraph, Part};
-use nova_local::rules::{self, RuleError, peers};
+use nova_local::rules::{self, RuleError};
 use nova_local_api::{TENANT, Workload};
 use nova_model::spec::Validator;
 use nova_policy::compile::{sample_vectors, test_vectors};
@@ -76,7 +76,6 @@ pub(crate) enum BundleError {
 /// their self-test. `all` is in order of creation, and may lack `workload` or have its previous version.
 pub(crate) fn check(workload: &Workload, all: &[&Workload]) -> Result<(), RuleError> {
     Validator::new(TRUST_DOMAIN).validate(pod::spec(workload))?;
-    peers::check_rule_count(workload, all)?;
     rules::check_record(workload)?;
     rules::mcp::check_networks(workload)?;
 

@@ -213,18 +213,17 @@ fn member(name: &str, network: &str, aliases: &[&str]) -> Workload {
 }
 
 #[test]
-fn network_stays_in_its_scope() {
-    let foreign = record(WorkloadSpec { project: Some("bank".to_owned()), ..member("foreign", "a", &[]).spec });
+fn network_reaches_only_members() {
     let mut narrowed = member("narrowed", "a", &[]);
     narrowed.spec.networks.get_mut("a").unwrap().is_inbound_only = true;
-    let all = [member("db", "b", &[]), member("store", "a", &["db"]), member("web", "a", &[]), foreign, narrowed];
+    let all = [member("db", "b", &[]), member("store", "a", &["db"]), member("web", "a", &[]), narrowed];
 
     assert_eq!(callers(&preview("store", &all).unwrap(), "store"), ["web"]);
     assert_eq!(nova_local::names::resolve("db", &all[2], &all).unwrap().name, "store");
 
     let policy = preview("web", &all).unwrap();
     assert!(["db", "store", "narrowed"].iter().all(|host| allows(&policy, "web", host)));
-    assert!(!["db.local.nova", "foreign.local.nova", "a.test"].iter().any(|host| allows(&policy, "web", host)));
+    assert!(!["db.local.nova", "a.test"].iter().any(|host| allows(&policy, "web", host)));
 }
 
 #[test]
@@ -234,6 +233,17 @@ fn network_alias_diverts_no_granted_host() {
         let all = [web, member("db", "a", &["api.example.com", "db.internal"])];
         assert_eq!(Vec::from_iter(nova_local::names::aliases(&all[0], &all[1], &all)), ["db", "db.internal"], "{text}");
     }
+}
+
+#[test]
+fn alias_diverts_no_workload() {
+    let all = [member("other", "a", &["db", "x.lan"]), member("db", "a", &[]), member("web", "a", &[])];
+    let aliases = |callee| Vec::from_iter(nova_local::names::aliases(&all[2], callee, &all));
+    assert_eq!(aliases(&all[0]), ["other", "x.lan"]);
+    assert_eq!(aliases(&all[1]), ["db"]);
+
+    let grant = nova_local::names::canonical(&grant::parse("x.lan").unwrap(), &all[2], &all);
+    assert_eq!(grant.to_string(), "other");
 }
 
 #[test]

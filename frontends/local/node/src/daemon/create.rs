@@ -13,13 +13,13 @@ use nova_local::host::file_limit::FileLimit;
 use nova_local::host::unit;
 use nova_local::rules::{self, peers};
 use nova_local::{hints, names, pod, profile, secret, volume};
-use nova_local_api::{Create, Created, Error, ErrorCode, EventKind, Notes, Ownership, Workload, WorkloadSpec};
+use nova_local_api::{Create, Created, Error, ErrorCode, EventKind, Notes, Workload, WorkloadSpec};
 use nova_model::ImageLaunch;
 use nova_proto::spec::Runtime;
 
 use super::node::{Node, blocking, failed_precondition, internal, invalid, placement};
 use super::{grants, inputs, remove};
-use crate::storage::{StateLock, profiles, records, shares, volumes};
+use crate::storage::{StateLock, profiles, records, shares};
 use crate::{bundle, ports};
 
 pub(super) async fn create(node: &Arc<Node>, request: Create) -> Result<Created, Error> {
@@ -50,7 +50,7 @@ pub(super) async fn create(node: &Arc<Node>, request: Create) -> Result<Created,
 
     let shared = Arc::clone(node);
     if request.dry_run {
-        return blocking(move || plan(&shared, *request.workload, request.ownership.as_ref())).await;
+        return blocking(move || plan(&shared, *request.workload)).await;
     }
     let mut created = blocking(move || save(&shared, storage.state(), request)).await?;
 
@@ -91,10 +91,10 @@ fn check_host(node: &Node, workload: &WorkloadSpec, container: &ImageLaunch) -> 
 
 /// Writes the record of a new workload, after the other files that it needs.
 fn save(node: &Node, lock: &StateLock, request: Create) -> Result<Created, Error> {
-    let Created { mut workload, mut notes } = plan(node, *request.workload, request.ownership.as_ref())?;
+    let Created { mut workload, notes } = plan(node, *request.workload)?;
 
     profiles::prepare(&node.home, lock, &mut workload)?;
-    notes.extend(register_mounts(node, lock, &workload)?);
+    register_shares(node, lock, &workload)?;
     share_volumes(node, &workload)?;
 
     write_record(node, &workload, &request.secret_values)?;
@@ -102,7 +102,7 @@ fn save(node: &Node, lock: &StateLock, request: Create) -> Result<Created, Error
 }
 
 /// Makes the record for a spec, and checks it against the others. It writes nothing.
-fn plan(node: &Node, spec: WorkloadSpec, ownership: Option<&Ownership>) -> Result<Created, Error> {
+fn plan(node: &Node, spec: WorkloadSpec) -> Result<Created, Error> {
     let home = &node.home;
     let mut workload = Workload::from(spec);
 
@@ -120,9 +120,6 @@ fn plan(node: &Node, spec: WorkloadSpec, ownership: Option<&Ownership>) -> Resul
     if home.images().find(image.as_str()).map_err(StateError::Io)?.is_none() {
         let message = format!("the image {} is not in the store: pull it again", workload.image_name);
         return Err(Error::new(ErrorCode::NotFound, message));
-    }
-    if let Some(ownership) = ownership {
-        volume::apply_ownership(home, ownership, &mut workload.spec)?;
     }
 
     workload.created_at = nova_agent::history::now_ms();
@@ -162,18 +159,12 @@ fn check_unique(node: &Node, workload: &WorkloadSpec, others: &[&Workload]) -> R
     Err(Error::new(ErrorCode::AlreadyExists, message))
 }
 
-/// Records the workload's writable shares, and the owner of its volumes.
-fn register_mounts(node: &Node, lock: &StateLock, workload: &Workload) -> Result<Notes, StateError> {
-    let home = &node.home;
+/// Records the workload's writable shares.
+fn register_shares(node: &Node, lock: &StateLock, workload: &Workload) -> Result<(), StateError> {
     if workload.writable_shares().next().is_some() {
-        shares::add(home, lock, workload.writable_shares().map(PathBuf::from))?;
+        shares::add(&node.home, lock, workload.writable_shares().map(PathBuf::from))?;
     }
-
-    let mut volumes = workload.guest.mounts.iter().filter_map(|mount| mount.volume.as_deref());
-    if workload.project.is_some() || volumes.any(|name| !volume::is_created_by(name, workload)) {
-        return volumes::register(home, lock, workload);
-    }
-    Ok(Notes::new())
+    Ok(())
 }
 
 /// Makes a directory of each new volume that several workloads mount. They take turns on an existing disk.
@@ -226,22 +217,17 @@ fn write_record(node: &Node, workload: &Workload, secret_values: &BTreeMap<Strin
 /// Lists the new workload's grants that lead nowhere yet, and the existing grants that now lead to it.
 fn describe_grants(workload: &Workload, all: &[&Workload]) -> Notes {
     let mut notes = Notes::new();
-
-    // The services of a Compose project are created one by one, and may refer to later ones.
-    if workload.project.is_none() {
-        for grant in &workload.grants {
-            if let Some(cause) = rules::inactive_cause(grant, workload, all) {
-                notes.push(format!("warning: {} has no effect yet: {cause}", rules::flag(grant)));
-            }
+    for grant in &workload.grants {
+        if let Some(cause) = rules::inactive_cause(grant, workload, all) {
+            notes.push(format!("warning: {} has no effect yet: {cause}", rules::flag(grant)));
         }
     }
 
     let mut callers = Vec::new();
     for caller in all.iter().filter(|caller| caller.name != workload.name) {
-        let is_sibling = workload.project.is_some() && caller.project == workload.project;
-        let grants = caller.grants.iter().filter(|grant| names::is_grant_to(grant, caller, workload));
+        let grants = caller.grants.iter().filter(|grant| names::is_grant_to(grant, workload));
         let mut ports = grants.flat_map(|grant| rules::exposed_ports(grant, caller, workload));
-        if !is_sibling && ports.next().is_some() {
+        if ports.next().is_some() {
             callers.push(&caller.name);
         }
     }

@@ -80,9 +80,8 @@ pub(super) async fn open_peer_ports(node: &Node, caller: &Workload) -> Notes {
 
 async fn open_ports(node: &Node, id: &str, ports: BTreeSet<u16>) -> Result<(), Error> {
     let entry = node.get(id)?;
-    let updated = node.update(&entry, move |workload, all| {
+    let updated = node.update(&entry, move |workload, _| {
         peers::add_ports(workload, ports);
-        peers::check_rule_count(workload, all)?;
         placement(workload).map(drop)
     });
     updated.await?;

@@ -92,8 +92,6 @@ impl Connection {
             | Request::RemoveRecordings(_)
             | Request::CreateVolume(_)
             | Request::RemoveVolume(_)
-            | Request::ReleaseVolumes(_)
-            | Request::ClaimProject(_)
             | Request::DistrustPath(_) => self.respond(node.change_storage(request).await).await,
         }
     }

@@ -5,7 +5,7 @@ use std::fs::File;
 use nova_local::home::{Home, StateError, write_private};
 use serde::Serialize;
 
-/// Exclusive access to the images, volumes, profiles, projects and shares. It is not reentrant.
+/// Exclusive access to the images, volumes, profiles and shares. It is not reentrant.
 ///
 /// The daemon also holds it while it adds or deletes a record, so that no call deletes the files of a new workload. It
 /// is a file lock, since a daemon can start while another process is serving a call.

@@ -5,7 +5,7 @@ mod lock;
 pub(crate) mod profiles;
 pub(crate) mod records;
 pub(crate) mod shares;
-pub(crate) mod volumes;
+mod volumes;
 
 use nova_local::home::Home;
 use nova_local_api::{Error, ErrorCode, Request};
@@ -23,8 +23,6 @@ pub(crate) fn serve(home: &Home, request: Request) -> Result<Value, Error> {
         Request::RemoveRecordings(call) => Ok(json!(profiles::remove_recordings(home, call)?)),
         Request::CreateVolume(call) => Ok(json!(volumes::create(home, call)?)),
         Request::RemoveVolume(call) => Ok(json!(volumes::remove(home, call)?)),
-        Request::ReleaseVolumes(call) => Ok(json!(volumes::release(home, call)?)),
-        Request::ClaimProject(call) => Ok(json!(volumes::claim_project(home, call)?)),
         Request::DistrustPath(call) => Ok(json!(shares::distrust(home, call)?)),
         _ => Err(Error::new(ErrorCode::Unavailable, "the node is not running")),
     }

@@ -13,8 +13,8 @@ pub(super) fn network(record: &NetworkRecord, reason: Reason, cause: String) -> 
         }
         Reason::Rule if detail == Some(DetailCode::AppCredentialsRemoved) => format!(
             "Rule {rule} matched, but its preset or no_credentials option removed the app's own credential from the \
-             request. To authenticate, pass the credential with `--secret NAME@{dest_host}` (for a service, \
-             `x-nova.secrets`), and let the app send $NAME."
+             request. To authenticate, pass the credential with `--secret NAME@{dest_host}`, and let the app send \
+             $NAME."
         ),
         Reason::CredentialUnavailable if detail == Some(DetailCode::CredentialMissing) => String::from(
             "A secret for this host has no value, because its file was deleted or its path has become unsafe. \
@@ -59,7 +59,7 @@ pub(super) fn network(record: &NetworkRecord, reason: Reason, cause: String) -> 
             cause
         }
         Reason::LimitConnections => {
-            format!("{cause} Run it with a higher `--max-connections` (for a service, `x-nova.max_connections`).")
+            format!("{cause} Run it with a higher `--max-connections`.")
         }
         Reason::LimitProcess => format!("{cause} Raise `ulimit -Hn`, and run `nova node stop`."),
         Reason::ClientRejectedCa => String::from(

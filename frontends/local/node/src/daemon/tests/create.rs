@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 
 use nova_local::{compat, grant, records};
-use nova_local_api::{Create, ErrorCode, List, Ownership, Request, WaitCondition, WorkloadSpec};
+use nova_local_api::{Create, ErrorCode, List, Request, WaitCondition, WorkloadSpec};
 use serde_json::{Value, json};
 
 use super::fixture::{ID, OTHER_ID, TestNode, job, other_job, with_secret};
@@ -85,7 +85,7 @@ fn dry_run_writes_nothing() {
     assert_eq!(node.call(dry_run(spec)).workload.host_number, 2);
     assert!(node.call(List::default()).is_empty());
     assert_eq!(node.count_files("workloads"), 0);
-    assert!(!node.home.join("shares.json").exists() && !node.home.join("volumes.json").exists());
+    assert!(!node.home.join("shares.json").exists());
 }
 
 #[test]
@@ -121,10 +121,15 @@ fn provisional_workload_ends_with_connection() {
 #[test]
 fn error_code_follows_cause() {
     let node = TestNode::new();
-    let ownership = Ownership { project: "shop".into(), dir: "/shop".into(), volumes: Vec::new() };
-    let create = || Create { ownership: Some(ownership.clone()), ..Create::new(job()) };
-    assert_eq!(node.error_code(create()), ErrorCode::FailedPrecondition);
+    let mut spec = job();
+    spec.guest.mounts = ["/srv:/srv", "data:/data"].map(|text| compat::parse_volume(text).unwrap()).into();
 
-    fs::write(node.home.join("projects.json"), "half").unwrap();
-    assert_eq!(node.error_code(create()), ErrorCode::Internal);
+    let disk = node.home.join("volumes/data.ext4");
+    fs::create_dir_all(node.home.join("volumes")).unwrap();
+    fs::write(&disk, "").unwrap();
+    assert_eq!(node.error_code(Create::new(spec.clone())), ErrorCode::FailedPrecondition);
+
+    fs::remove_file(disk).unwrap();
+    fs::write(node.home.join("shares.json"), "half").unwrap();
+    assert_eq!(node.error_code(Create::new(spec)), ErrorCode::Internal);
 }

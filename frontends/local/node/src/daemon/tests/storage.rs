@@ -7,8 +7,8 @@ use nova_local::compat;
 use nova_local::profile::store::{self, Recording};
 use nova_local::shares::SharedPaths;
 use nova_local_api::{
-    ApproveProfile, ClaimProject, Create, CreateVolume, DistrustPath, ErrorCode, ImageRemoval, PruneImages,
-    ReleaseVolumes, RemoveImage, RemoveProfile, RemoveVolume, WorkloadSpec,
+    ApproveProfile, Create, CreateVolume, DistrustPath, ErrorCode, ImageRemoval, PruneImages, RemoveImage,
+    RemoveProfile, RemoveVolume,
 };
 use nova_profile::Profile;
 use nova_proto::ids::ImageDigest;
@@ -123,30 +123,6 @@ fn damaged_profile_stops_image_from_running() {
 
     node.call(RemoveProfile { image: image_id(), only_recordings: false });
     assert!(store::active(&node.home, &image_id()).unwrap().is_none());
-}
-
-#[test]
-fn project_in_use_keeps_its_directory() {
-    let node = TestNode::new();
-    let claim = |dir: &str| ClaimProject { project: "shop".into(), dir: dir.into(), take_over: false };
-    node.call(claim("/a"));
-    node.call(Create::new(WorkloadSpec { project: Some("shop".into()), ..job() }));
-
-    assert_eq!(node.error_code(claim("/b")), ErrorCode::FailedPrecondition);
-    node.call(ClaimProject { take_over: true, ..claim("/b") });
-    assert_eq!(node.error_code(claim("/a")), ErrorCode::FailedPrecondition);
-}
-
-#[test]
-fn releases_anonymous_volume_once() {
-    let node = TestNode::new();
-    let mut spec = WorkloadSpec { project: Some("shop".into()), ..job() };
-    let name = nova_local::volume::anonymous_name(&spec, 0);
-    spec.guest.mounts.push(compat::parse_volume(&format!("{name}:/data")).unwrap());
-    node.call(Create::new(spec));
-
-    assert_eq!(node.call(ReleaseVolumes { project: "shop".into(), service: None }), [name]);
-    assert!(node.call(ReleaseVolumes { project: "shop".into(), service: None }).is_empty());
 }
 
 #[test]
