@@ -12,7 +12,7 @@ use crate::storage::{
     ApproveProfile, CreateVolume, DistrustPath, ImageRemoval, PruneImages, RemoveImage, RemoveProfile,
     RemoveRecordings, RemoveVolume,
 };
-use crate::{Grant, LabelSelector, NetworkMembership, Workload, WorkloadInfo, WorkloadSpec, WorkloadStatus};
+use crate::{Grant, LabelSelector, Workload, WorkloadInfo, WorkloadSpec, WorkloadStatus};
 
 /// A request that has its own type of result.
 pub trait Call: Into<Request> {
@@ -68,7 +68,6 @@ calls! {
     "remove": Remove -> Notes,
     "grant": AddGrants -> Notes,
     "revoke": RevokeGrants -> Notes,
-    "join": JoinNetworks -> Notes,
     "inspect": Inspect -> WorkloadInfo,
     "list": List -> Vec<WorkloadInfo>,
     "watch": Watch -> (),
@@ -119,8 +118,8 @@ pub struct Create {
     /// Whether the workload is removed if this connection closes before it has been started.
     #[serde(default)]
     pub is_provisional: bool,
-    /// Whether the node only checks the workload, and needs no `secret_values`. Without `guest.image`, as before a
-    /// pull, it checks only the spec and that it can enforce the limits.
+    /// Whether the node only checks the spec and that it can enforce the limits, as before a pull. It then needs
+    /// neither `guest.image` nor `secret_values`.
     #[serde(default)]
     pub dry_run: bool,
 }
@@ -273,16 +272,6 @@ pub struct RevokeGrants {
     /// Whether to also end the calls that its networks allow it to make.
     #[serde(default)]
     pub networks: bool,
-}
-
-/// Adds a workload to networks, and waits until that is in force. It keeps its grants and its existing memberships.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct JoinNetworks {
-    /// The workload.
-    pub id: String,
-    /// New entries of [`WorkloadSpec::networks`].
-    pub networks: BTreeMap<String, NetworkMembership>,
 }
 
 /// Returns one workload.

@@ -86,16 +86,8 @@ pub fn create(node: &LocalNode, draft: Draft) -> Result<NewWorkload, CreateError
     Ok(NewWorkload { workload: created.workload, _connection: connection })
 }
 
-/// Fails if this host lacks the programs, the limits or the virtualization that the workload needs.
-pub fn check_host(node: &LocalNode, workload: &WorkloadSpec) -> Result<(), CreateError> {
-    check_tools(workload)?;
-    limits::check(node, workload)?;
-    emulation::check(node, workload)?;
-    Ok(())
-}
-
 /// Fails if the host lacks a program that the workload needs.
-pub fn check_tools(workload: &WorkloadSpec) -> Result<(), CreateError> {
+fn check_tools(workload: &WorkloadSpec) -> Result<(), CreateError> {
     if workload.runtime() != Runtime::Container {
         MicrovmTools::find().map_err(|cause| CreateError::NoMicrovms { cause })?;
         if workload.guest.mounts.iter().any(|mount| mount.workspace || mount.shared || mount.shared_path().is_some()) {
@@ -106,15 +98,15 @@ pub fn check_tools(workload: &WorkloadSpec) -> Result<(), CreateError> {
     Ok(())
 }
 
-/// Adds the image's `EXPOSE` ports and `VOLUME` mounts. A second call changes nothing.
-pub fn apply_image(node: &LocalNode, workload: &mut WorkloadSpec, image: &Image) -> Result<(), CreateError> {
+/// Adds the image's `EXPOSE` ports and `VOLUME` mounts.
+fn apply_image(node: &LocalNode, workload: &mut WorkloadSpec, image: &Image) -> Result<(), CreateError> {
     node.forward(compat::apply_image(workload, image));
     validate(workload).map_err(|cause| CreateError::Image { image: workload.image_name.clone(), cause })
 }
 
-/// Creates missing host directories as Docker does, with the user's umask. They are not resolved again, since the user
-/// may have approved them.
-pub fn create_host_paths(mounts: &[MountSpec]) -> Result<(), CreateError> {
+/// Creates missing host directories as Docker does, with the user's umask. They have been checked, so they
+/// are not resolved again.
+fn create_host_paths(mounts: &[MountSpec]) -> Result<(), CreateError> {
     for path in mounts.iter().filter_map(MountSpec::shared_path) {
         shares::create_missing(Path::new(path)).map_err(|cause| CreateError::Share { path: path.to_owned(), cause })?;
     }

@@ -17,7 +17,7 @@ use crate::node::LocalNode;
 use crate::validate::{InvalidWorkloadError, validate};
 
 /// Length from which a secret's value cannot occur in other text by chance.
-pub const MIN_DISTINCT_SECRET_LEN: usize = 8;
+const MIN_DISTINCT_SECRET_LEN: usize = 8;
 
 /// A workload that has been validated, but not saved. Callers may adjust it before [`create`](crate::create()).
 #[non_exhaustive]

@@ -19,7 +19,7 @@ use crate::note::Note;
 const MAX_ENTRIES: usize = 10_000;
 
 /// Warns about the secrets, sockets and setuid programs that the shares of `workload` expose.
-pub fn warn(node: &LocalNode, workload: &WorkloadSpec) -> Result<(), StateError> {
+pub(crate) fn warn(node: &LocalNode, workload: &WorkloadSpec) -> Result<(), StateError> {
     let has_shares = workload.guest.mounts.iter().any(|mount| mount.host_path.is_some());
     if has_shares || secret::files(workload).next().is_some() {
         for other in records::list(node.home())? {

@@ -39,13 +39,13 @@ pub struct AllowError {
     cause: Box<ParseGrantError>,
 }
 
-/// Like [`parse_grant`], with an error that names the `setting` and has examples.
+/// Parses and checks a grant. The error names the `setting` and has examples.
 pub fn parse_allow(setting: &'static str, text: &str) -> Result<Grant, AllowError> {
     parse_grant(text).map_err(|cause| AllowError { setting, text: text.to_owned(), cause: Box::new(cause) })
 }
 
 /// Parses and checks a grant.
-pub fn parse_grant(text: &str) -> Result<Grant, ParseGrantError> {
+fn parse_grant(text: &str) -> Result<Grant, ParseGrantError> {
     let grant = grant::parse(text)?;
     if let Destination::Range(range) = &grant.to
         && let IpAddr::V4(address) = range.addr()

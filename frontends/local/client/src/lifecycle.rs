@@ -10,7 +10,6 @@ use nova_local_api::{
 use crate::emulation::{self, EmulationError};
 use crate::limits::{self, LimitError};
 use crate::node::LocalNode;
-use crate::parallel::in_parallel;
 
 /// A failure to inspect, start, stop or remove a workload.
 #[derive(Debug, thiserror::Error)]
@@ -79,11 +78,6 @@ impl LocalNode {
     pub fn stop(&self, workload: &Workload) -> Result<(), LifecycleError> {
         let stopped = self.client().call(Stop { id: workload.pod_uid.clone() });
         stopped.map_err(|cause| LifecycleError::Stop { name: workload.name.clone(), cause })
-    }
-
-    /// Sends each workload its stop signal, and waits until all have exited.
-    pub fn stop_all(&self, workloads: &[Workload]) -> Result<(), LifecycleError> {
-        in_parallel(workloads, |workload| self.stop(workload)).into_iter().collect()
     }
 
     /// Boots a workload unless it is active, and waits until its app has started.

@@ -18,16 +18,12 @@ pub enum LimitError {
 
 /// Fails with the alternatives if the node cannot enforce one of the workload's limits. Starts the node only if a
 /// limit depends on it.
-pub fn check(node: &LocalNode, workload: &WorkloadSpec) -> Result<(), LimitError> {
+pub(crate) fn check(node: &LocalNode, workload: &WorkloadSpec) -> Result<(), LimitError> {
     if workload.max_connections.is_none() && !needs_cgroup(workload)? {
         return Ok(());
     }
 
-    // Without an image, the node ignores other workloads, one of which the caller may be about to replace.
-    let mut call = Create { dry_run: true, ..Create::new(workload.clone()) };
-    call.workload.guest.image = None;
-
-    node.client().call(call)?;
+    node.client().call(Create { dry_run: true, ..Create::new(workload.clone()) })?;
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use nova_local::client::Client;
 use nova_local::home::Home;
 use nova_local_api::Notes;
-use nova_registry::{NoProgress, PullProgress, Puller};
+use nova_registry::{PullProgress, Puller};
 
 use crate::note::Note;
 
@@ -14,7 +14,7 @@ pub struct LocalNode {
     callbacks: Callbacks,
 }
 
-/// The functions that keep the user informed. Any thread may call them, and the defaults do nothing.
+/// The functions that keep the user informed. Any thread may call them.
 #[derive(Clone, Copy)]
 pub struct Callbacks {
     /// Called when the node is slow to do something that is normally quick.
@@ -56,11 +56,5 @@ impl LocalNode {
         for text in &notes {
             self.note(Note::Remark(text));
         }
-    }
-}
-
-impl Default for Callbacks {
-    fn default() -> Self {
-        Self { on_delay: || {}, on_note: |_| {}, on_pull: |_| Box::new(NoProgress) }
     }
 }

@@ -13,8 +13,6 @@ use nova_local_api::Grant;
 pub enum Note<'a> {
     /// A note from the node's API, or about one of Docker's settings.
     Remark(&'a str),
-    /// A temporary workload could not be removed.
-    CleanupFailed(&'a dyn Error),
     /// A secret has added a grant for its host.
     ImpliedGrant { host: &'a str },
     /// A microVM will be emulated.
@@ -41,7 +39,6 @@ impl fmt::Display for Note<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
             Self::Remark(text) => f.write_str(text),
-            Self::CleanupFailed(error) => write!(f, "{error}"),
             Self::ImpliedGrant { host } => write!(f, "--secret allows every request to https://{host}"),
             Self::Emulation => f.write_str("warning: no KVM; emulation is slow and is not a security boundary"),
             Self::SecretInShare { name, file } => {

@@ -107,7 +107,7 @@ impl Files {
 
     fn request(&self, request: &FileRequest) -> io::Result<Session> {
         let request = Message::Files(serde_json::to_vec(request)?);
-        let console = ConsoleSession::open(&self.socket, &request, None).map_err(to_io_error)?;
+        let console = ConsoleSession::open(&self.socket, &request).map_err(to_io_error)?;
         Ok(Session { console, output: Cursor::default(), error: Vec::new(), exit_code: None })
     }
 }
@@ -168,8 +168,7 @@ impl Read for Session {
                 None => {}
             }
 
-            let Some(message) = self.console.poll().map_err(to_io_error)? else { continue };
-            match message {
+            match self.console.receive().map_err(to_io_error)? {
                 Message::Stdout(data) => self.output = Cursor::new(data),
                 Message::Stderr(data) => self.error.extend(data),
                 Message::Error(text) => self.error.extend(text.bytes()),

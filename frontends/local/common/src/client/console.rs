@@ -3,7 +3,6 @@
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::time::Duration;
 
 use nova_proto::container::{InvalidMessageError, Message};
 
@@ -33,10 +32,9 @@ pub enum ConsoleError {
 }
 
 impl ConsoleSession {
-    /// Connects and sends the first message. `timeout` bounds each call of [`Self::poll`].
-    pub fn open(socket: &Path, request: &Message, timeout: Option<Duration>) -> Result<Self, ConsoleError> {
+    /// Connects and sends the first message.
+    pub fn open(socket: &Path, request: &Message) -> Result<Self, ConsoleError> {
         let stream = UnixStream::connect(socket).map_err(ConsoleError::Connect)?;
-        stream.set_read_timeout(timeout).map_err(ConsoleError::Connect)?;
 
         let mut session = Self { stream, received: Vec::new() };
         session.send(request)?;
@@ -49,20 +47,20 @@ impl ConsoleSession {
         self.stream.write_all(&bytes).map_err(ConsoleError::Send)
     }
 
-    /// Returns the next message if it is complete. Otherwise waits for more bytes and returns `None`, so that a guest
-    /// that sends slowly cannot keep the caller from its other work.
-    pub fn poll(&mut self) -> Result<Option<Message>, ConsoleError> {
-        if let Some((message, length)) = Message::parse(&self.received).map_err(ConsoleError::Parse)? {
-            self.received.drain(..length);
-            return Ok(Some(message));
-        }
-
+    /// Waits for the next message.
+    pub fn receive(&mut self) -> Result<Message, ConsoleError> {
         let mut chunk = [0; READ_SIZE];
-        match self.stream.read(&mut chunk) {
-            Ok(length @ 1..) => self.received.extend_from_slice(&chunk[..length]),
-            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {}
-            _ => return Err(ConsoleError::Closed),
+        loop {
+            if let Some((message, length)) = Message::parse(&self.received).map_err(ConsoleError::Parse)? {
+                self.received.drain(..length);
+                return Ok(message);
+            }
+
+            match self.stream.read(&mut chunk) {
+                Ok(length @ 1..) => self.received.extend_from_slice(&chunk[..length]),
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                _ => return Err(ConsoleError::Closed),
+            }
         }
-        Ok(None)
     }
 }

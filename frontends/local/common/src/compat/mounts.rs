@@ -8,7 +8,7 @@ use super::reasons::{Refusal, SettingError, invalid};
 use super::values::{parse_bool, parse_size};
 
 /// Options of `-v` that have no effect, as under Docker on Linux without SELinux.
-pub const INERT_MOUNT_OPTIONS: [&str; 5] = ["z", "Z", "cached", "delegated", "consistent"];
+const INERT_MOUNT_OPTIONS: [&str; 5] = ["z", "Z", "cached", "delegated", "consistent"];
 /// Options of a tmpfs that change nothing of note. A container cannot create devices.
 const INERT_TMPFS_OPTIONS: [&str; 8] = ["", "defaults", "dev", "nodev", "atime", "noatime", "nodiratime", "relatime"];
 const ENGINE_SOCKETS: [&str; 4] = ["docker.sock", "docker.sock.raw", "podman.sock", "containerd.sock"];
@@ -103,7 +103,7 @@ pub fn parse_mount(text: &str) -> Result<MountSpec, SettingError> {
 }
 
 /// Returns a mount without a source or options.
-pub fn mount_at(target: &str) -> Result<MountSpec, SettingError> {
+fn mount_at(target: &str) -> Result<MountSpec, SettingError> {
     if !target.starts_with('/') {
         return Err(invalid(format!("the target {target:?} must be an absolute path")));
     }
@@ -111,7 +111,7 @@ pub fn mount_at(target: &str) -> Result<MountSpec, SettingError> {
 }
 
 /// Records a propagation mode. Every mount is private, so other modes only lead to a warning.
-pub fn apply_propagation(mount: &mut MountSpec, mode: &str) -> Result<(), SettingError> {
+fn apply_propagation(mount: &mut MountSpec, mode: &str) -> Result<(), SettingError> {
     match mode {
         "" | "private" | "rprivate" => {}
         "shared" | "rshared" | "slave" | "rslave" => mount.wants_propagation = true,

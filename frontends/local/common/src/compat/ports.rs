@@ -44,7 +44,7 @@ pub fn parse_exposed(text: &str) -> Result<Vec<ExposedPort>, SettingError> {
 }
 
 /// Parses a number from 1 to 65535.
-pub fn parse_port(text: &str) -> Result<u16, SettingError> {
+fn parse_port(text: &str) -> Result<u16, SettingError> {
     match text.parse() {
         Ok(0) | Err(_) => Err(invalid(format!("{text:?} is not a port from 1 to 65535"))),
         Ok(port) => Ok(port),
@@ -52,12 +52,12 @@ pub fn parse_port(text: &str) -> Result<u16, SettingError> {
 }
 
 /// Parses the host's side of a published port. If it is empty or 0, the node chooses one. A range gives its first.
-pub fn parse_host_port(text: &str) -> Result<u16, SettingError> {
+fn parse_host_port(text: &str) -> Result<u16, SettingError> {
     if matches!(text, "" | "0") { Ok(0) } else { Ok(*parse_range(text)?.start()) }
 }
 
 /// Parses an IP address, which may be in brackets.
-pub fn parse_host_ip(text: &str) -> Result<IpAddr, SettingError> {
+pub(super) fn parse_host_ip(text: &str) -> Result<IpAddr, SettingError> {
     text.trim_matches(['[', ']']).parse().map_err(|_| invalid(format!("{text:?} is not an IP address")))
 }
 

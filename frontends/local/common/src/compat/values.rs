@@ -39,7 +39,7 @@ pub fn parse_ulimit(text: &str) -> Result<Ulimit, SettingError> {
 }
 
 /// Builds a ulimit from Docker's values, of which negative ones mean unlimited.
-pub fn ulimit(name: &str, soft: i64, hard: i64) -> Result<Ulimit, SettingError> {
+fn ulimit(name: &str, soft: i64, hard: i64) -> Result<Ulimit, SettingError> {
     let name = name.parse().map_err(|_| invalid(format!("{name:?} is not a ulimit, such as nofile or memlock")))?;
     let soft = u64::try_from(soft).unwrap_or(u64::MAX);
     let hard = u64::try_from(hard).unwrap_or(u64::MAX);

@@ -25,14 +25,12 @@ use crate::{bundle, ports};
 pub(super) async fn create(node: &Arc<Node>, request: Create) -> Result<Created, Error> {
     node.defer_if_stopping().await;
     let container = pod::check(&request.workload)?;
-    if !request.dry_run {
-        check_secret_values(&request)?;
-    }
-
     check_host(node, &request.workload, &container)?;
-    if request.dry_run && request.workload.guest.image.is_none() {
+    if request.dry_run {
         return Ok(Created { workload: Workload::from(*request.workload), notes: Notes::new() });
     }
+
+    check_secret_values(&request)?;
 
     // A predecessor that is due for removal does not keep the name.
     if let Some(predecessor) = node.entries().iter().find(|entry| entry.name == request.workload.name) {
@@ -49,9 +47,6 @@ pub(super) async fn create(node: &Arc<Node>, request: Create) -> Result<Created,
     }
 
     let shared = Arc::clone(node);
-    if request.dry_run {
-        return blocking(move || plan(&shared, *request.workload)).await;
-    }
     let mut created = blocking(move || save(&shared, storage.state(), request)).await?;
 
     let entry = node.insert(created.workload.clone());

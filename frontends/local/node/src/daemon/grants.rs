@@ -7,8 +7,8 @@ use std::sync::Arc;
 use nova_local::rules::{self, peers};
 use nova_local::{grant, pod};
 use nova_local_api::{
-    AddGrants, Error, ErrorCode, EventKind, FORWARD_IDENTITY_PREFIX, Forward, ForwardedPort, Grant, JoinNetworks,
-    NetworkMembership, Notes, OpenForward, RevokeGrants, State, Workload,
+    AddGrants, Error, ErrorCode, EventKind, FORWARD_IDENTITY_PREFIX, Forward, ForwardedPort, Grant, Notes, OpenForward,
+    RevokeGrants, State, Workload,
 };
 
 use super::entry::Entry;
@@ -30,35 +30,6 @@ pub(super) async fn add(node: &Node, AddGrants { id, grants }: AddGrants) -> Res
     notes.extend(publish_if_active(node, &entry, node.peer_publishers(&entry)).await?);
     notes.extend(rules::limits::warnings(&entry.workload(), Some(&previous), &node.snapshot().all()));
     Ok(notes)
-}
-
-pub(super) async fn join(node: &Node, JoinNetworks { id, networks }: JoinNetworks) -> Result<Notes, Error> {
-    let entry = node.get(&id)?;
-    let previous = entry.workload();
-    node.update(&entry, move |workload, all| insert_networks(workload, networks, all)).await?;
-
-    let mut notes = open_peer_ports(node, &entry.workload()).await;
-    notes.extend(rules::limits::warnings(&entry.workload(), Some(&previous), &node.snapshot().all()));
-    activate_ports(node, &entry).await?;
-    Ok(notes)
-}
-
-fn insert_networks(
-    workload: &mut Workload,
-    networks: BTreeMap<String, NetworkMembership>,
-    all: &[&Workload],
-) -> Result<(), Error> {
-    for (name, membership) in networks {
-        workload.spec.networks.entry(name).or_insert(membership);
-    }
-
-    let others: Vec<_> = all.iter().copied().filter(|other| other.pod_uid != workload.pod_uid).collect();
-    let offered = workload.network_ports.clone();
-    peers::infer_ports(workload, &others);
-    peers::add_ports(workload, offered);
-
-    placement(workload)?;
-    Ok(bundle::check(workload, all)?)
 }
 
 /// Makes the workloads on the networks of `caller` offer the ports that it names.

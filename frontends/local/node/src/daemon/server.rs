@@ -74,7 +74,6 @@ impl Connection {
             Request::Remove(call) => self.respond(remove::remove(node, call).await).await,
             Request::AddGrants(call) => self.respond(grants::add(node, call).await).await,
             Request::RevokeGrants(call) => self.respond(grants::revoke(node, call).await).await,
-            Request::JoinNetworks(call) => self.respond(grants::join(node, call).await).await,
             Request::EndRecordings(call) => self.respond(lifecycle::end_recordings(node, call).await).await,
             Request::Ready(_) => self.respond(lifecycle::ready(node).await).await,
             Request::List(call) => self.respond(Ok(lifecycle::list(node, &call))).await,
