@@ -153,11 +153,6 @@ impl ImageStore {
         Ok(Some(Image { id, root: dir.join(ROOT), config }))
     }
 
-    /// Returns the JSON document whose digest is `id`.
-    pub fn raw_config(&self, id: &ImageDigest) -> io::Result<Vec<u8>> {
-        fs::read(self.image_dir(id).join(CONFIG))
-    }
-
     /// Returns the digests of an image's layers, lowest first, if the [blob cache](Self::blobs) keeps them.
     pub fn layers(&self, id: &ImageDigest) -> io::Result<Option<Vec<ImageDigest>>> {
         let json = unless_missing(fs::read(self.image_dir(id).join(LAYERS)))?;

@@ -11,4 +11,4 @@ mod tests;
 
 pub use self::entry::{Entry, EntryKind, Owner, for_each_entry, rewrite};
 pub use self::extract::{Destination, Skipped, extract};
-pub use self::pack::{Selection, Source, pack, pack_filtered};
+pub use self::pack::{Source, pack};

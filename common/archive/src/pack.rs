@@ -30,24 +30,13 @@ pub struct Source<'a> {
     pub excluded: Option<&'a Path>,
 }
 
-/// The decision of a filter about one path.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Selection {
-    Include,
-    /// Leaves it out, with everything below it.
-    Exclude,
-    /// Leaves it out, but passes its children to the filter.
-    Search,
-}
-
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct FileId {
     device: u64,
     inode: u64,
 }
 
-struct Packer<'a, W: Write> {
-    filter: &'a dyn Fn(&Path) -> Selection,
+struct Packer<W: Write> {
     builder: Builder<W>,
     excluded: Option<FileId>,
     /// The first name of each file that has hard links.
@@ -56,11 +45,6 @@ struct Packer<'a, W: Write> {
 
 /// Writes an archive of `source`. Devices, FIFOs and sockets in a directory are left out.
 pub fn pack(source: &Source<'_>, output: impl Write) -> io::Result<()> {
-    pack_filtered(source, &|_| Selection::Include, output)
-}
-
-/// Like [`pack`], with a filter that receives each path in the archive.
-pub fn pack_filtered(source: &Source<'_>, filter: &dyn Fn(&Path) -> Selection, output: impl Write) -> io::Result<()> {
     let parent = source.path.parent().unwrap_or(source.path);
     let parent = File::from(openat2(CWD, parent, FIND_FLAGS, Mode::empty(), ResolveFlags::NO_SYMLINKS)?);
     let name = source.path.file_name().map_or(Path::new("."), Path::new);
@@ -68,12 +52,12 @@ pub fn pack_filtered(source: &Source<'_>, filter: &dyn Fn(&Path) -> Selection, o
     let excluded = source.excluded.map(fs::metadata).transpose()?;
     let excluded = excluded.as_ref().map(FileId::new);
 
-    let mut packer = Packer { filter, builder: Builder::new(output), excluded, links: HashMap::new() };
+    let mut packer = Packer { builder: Builder::new(output), excluded, links: HashMap::new() };
     packer.add_tree(&parent, name, &normalize(source.name)?, 0)?;
     packer.builder.into_inner()?.flush()
 }
 
-impl<W: Write> Packer<'_, W> {
+impl<W: Write> Packer<W> {
     fn add_tree(&mut self, parent: &File, name: &Path, path: &Path, depth: usize) -> io::Result<()> {
         let dir = match self.add_entry(parent, name, path, depth) {
             Ok(Some(dir)) => dir,
@@ -94,23 +78,15 @@ impl<W: Write> Packer<'_, W> {
             return Err(io::Error::other("the directories are nested too deeply"));
         }
 
-        let selection = (self.filter)(path);
-        if selection == Selection::Exclude {
-            return Ok(None);
-        }
-
         let mut file = File::from(openat(parent, name, FIND_FLAGS, Mode::empty())?);
         let found = file.metadata()?;
-        if found.is_dir() || (found.is_file() && selection == Selection::Include) {
+        if found.is_dir() || found.is_file() {
             file = openat(parent, name, READ_FLAGS, Mode::empty())?.into();
         }
 
         let metadata = file.metadata()?;
         if Some(FileId::new(&metadata)) == self.excluded {
             return Ok(None);
-        }
-        if selection == Selection::Search {
-            return Ok(metadata.is_dir().then_some(file));
         }
 
         let entry = Entry {

@@ -26,21 +26,9 @@ pub enum PullError {
     Image { reference: String, cause: Box<ImageError> },
     #[error("failed to pull {}: no space left in {dir}; free some with `nova rmi`", escape(.reference))]
     DiskFull { reference: String, dir: PathBuf },
-    #[error(transparent)]
-    Name(#[from] NameError),
 }
 
-/// The causes that callers distinguish.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PullErrorKind {
-    InvalidName,
-    NotFound,
-    /// Many registries also report a missing repository in this way.
-    Denied,
-    Other,
-}
-
-/// A failure to add an image to the store. Any part may quote the source, so pass it through [`describe`].
+/// A failure to add an image to the store. Any part may quote the source, so it must be escaped.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
     #[error("it was deleted from the cache; try again")]
@@ -81,10 +69,6 @@ pub enum NameError {
         printable(.name, MAX_NAME_LEN)
     )]
     Invalid { name: String },
-    #[error("a tag cannot have a digest: write NAME[:TAG]")]
-    TagWithDigest,
-    #[error("cannot use the image {reference}: {cause}")]
-    Path { reference: String, cause: io::Error },
     #[error("several IDs start with {hex}: see `nova images --json`")]
     AmbiguousId { hex: String },
     #[error(transparent)]
@@ -199,15 +183,6 @@ impl PullError {
             Self::Image { reference, cause: Box::new(cause) }
         }
     }
-
-    /// Classifies the cause.
-    pub fn kind(&self) -> PullErrorKind {
-        match self {
-            Self::Image { cause, .. } => cause.kind(),
-            Self::DiskFull { .. } => PullErrorKind::Other,
-            Self::Name(_) => PullErrorKind::InvalidName,
-        }
-    }
 }
 
 impl ImageError {
@@ -238,20 +213,10 @@ impl ImageError {
             _ => None,
         }
     }
-
-    fn kind(&self) -> PullErrorKind {
-        match self {
-            Self::Layer { cause, .. } => cause.kind(),
-            Self::Name(NameError::Invalid { .. }) => PullErrorKind::InvalidName,
-            Self::Registry(RegistryError::NotFound { .. }) => PullErrorKind::NotFound,
-            Self::Registry(RegistryError::Denied { .. }) => PullErrorKind::Denied,
-            _ => PullErrorKind::Other,
-        }
-    }
 }
 
 /// Escapes all of an error, because any part may quote an image or a registry.
-pub fn describe(error: &impl Display) -> String {
+pub(crate) fn describe(error: &impl Display) -> String {
     printable(&error.to_string(), MAX_CAUSE_LEN)
 }
 

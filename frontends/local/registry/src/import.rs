@@ -285,7 +285,7 @@ pub(crate) fn read_document(reader: impl Read) -> Result<Vec<u8>, ImageError> {
 }
 
 /// Returns the digest of `bytes`.
-pub fn sha256(bytes: &[u8]) -> ImageDigest {
+pub(crate) fn sha256(bytes: &[u8]) -> ImageDigest {
     Hashed { inner: (), hasher: Sha256::new_with_prefix(bytes) }.digest()
 }
 

@@ -21,14 +21,9 @@ mod tls;
 mod transport;
 pub mod unpack;
 
-pub use self::error::{
-    ArchiveError, ContentError, ImageError, NameError, PlatformError, PullError, PullErrorKind, RegistryError, describe,
-};
-pub use self::import::{parse_platform, sha256};
-pub use self::local::{spool, spool_decompressed};
-pub use self::login::Login;
-pub use self::names::{find_by_id, parse_tag, source, stored_name, tag};
-pub use self::progress::{NoProgress, PullEvent, PullProgress};
-pub use self::pull::{PullPolicy, PulledImage, Puller, import_untrusted, pull_from_registry};
-pub use self::remote::parse_name;
+pub use self::error::{ArchiveError, ContentError, ImageError, NameError, PlatformError, PullError, RegistryError};
+pub use self::import::parse_platform;
+pub use self::names::{find_by_id, stored_name, tag};
+pub use self::progress::{PullEvent, PullProgress};
+pub use self::pull::{PullPolicy, PulledImage, Puller};
 pub use self::transport::TransportError;

@@ -109,26 +109,18 @@ pub(crate) fn import_archive(
     Ok((manifest.id, tags))
 }
 
-/// Returns an unnamed file in the store with the data that `produce` writes.
-pub fn spool<E: From<io::Error>>(
-    store: &ImageStore,
-    produce: impl FnOnce(&mut dyn Write) -> Result<(), E>,
-) -> Result<File, E> {
+/// Returns an unnamed file in the store with the decompressed contents of `input`.
+pub(crate) fn spool_decompressed(store: &ImageStore, input: impl Read + Send) -> io::Result<File> {
     let staging = store.stage()?;
     let mut file = tempfile::tempfile_in(staging.path())?;
 
     let mut output = BufWriter::with_capacity(BUFFER_BYTES, FloorWriter::new(staging.path(), &file));
-    produce(&mut output)?;
+    decompress(input, |contents| io::copy(contents, &mut output))?;
     output.flush()?;
     drop(output);
 
     file.rewind()?;
     Ok(file)
-}
-
-/// Like [`spool`], with the decompressed contents of `input`.
-pub fn spool_decompressed(store: &ImageStore, input: impl Read + Send) -> io::Result<File> {
-    spool(store, |output| decompress(input, |contents| io::copy(contents, output)).map(drop))
 }
 
 fn import_if_missing(

@@ -17,17 +17,13 @@ const IDENTITY_TOKEN_USER: &str = "00000000-0000-0000-0000-000000000000";
 
 /// The credentials for a registry.
 #[derive(Clone)]
-pub enum Login {
-    /// Those that the user has stored with `docker login`, if any.
-    DockerConfig,
+pub(crate) enum Login {
     /// None.
     Anonymous,
     /// A user name, with a password or an access token.
     Password { user: String, password: Zeroizing<String> },
     /// An OAuth refresh token for the registry's token service.
     IdentityToken(Zeroizing<String>),
-    /// A bearer token for the registry itself.
-    RegistryToken(Zeroizing<String>),
 }
 
 /// A failure to read the user's stored credentials.
@@ -44,25 +40,16 @@ pub(crate) enum LoginError {
 }
 
 impl Login {
-    /// Replaces [`Self::DockerConfig`] with the user's credentials for `registry`.
-    pub(crate) fn resolve(&self, registry: &str) -> Result<Self, LoginError> {
-        match self {
-            Self::DockerConfig => from_docker_config(if registry == "docker.io" { DOCKER_HUB_KEY } else { registry }),
-            given => Ok(given.clone()),
-        }
-    }
-
-    /// Returns the login for a mirror, which must never receive the registry's.
-    pub(crate) fn for_mirror(&self) -> Self {
-        if matches!(self, Self::DockerConfig) { Self::DockerConfig } else { Self::Anonymous }
+    /// Returns the credentials that the user has stored for `registry` with `docker login`, if any.
+    pub(crate) fn load(registry: &str) -> Result<Self, LoginError> {
+        from_docker_config(if registry == "docker.io" { DOCKER_HUB_KEY } else { registry })
     }
 
     pub(crate) fn to_authorization(&self) -> Authorization {
         match self.clone() {
-            Self::DockerConfig | Self::Anonymous => Authorization::Anonymous,
+            Self::Anonymous => Authorization::Anonymous,
             Self::Password { user, password } => Authorization::Basic { user, password },
             Self::IdentityToken(password) => Authorization::Basic { user: IDENTITY_TOKEN_USER.into(), password },
-            Self::RegistryToken(token) => Authorization::Bearer(token),
         }
     }
 }
@@ -107,20 +94,5 @@ fn remove_empty_strings(value: &mut Value) {
     if let Value::Object(fields) = value {
         fields.retain(|_, field| *field != "");
         fields.values_mut().for_each(remove_empty_strings);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn mirror_gets_no_given_login() {
-        let secret = Zeroizing::new("secret".to_owned());
-        let password = Login::Password { user: "alice".into(), password: secret.clone() };
-
-        for login in [password, Login::IdentityToken(secret.clone()), Login::RegistryToken(secret), Login::Anonymous] {
-            assert!(matches!(login.for_mirror(), Login::Anonymous));
-        }
     }
 }

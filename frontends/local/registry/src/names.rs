@@ -6,21 +6,11 @@ use nova_images::store::{Image, ImageStore, NamedImage, normalize};
 use nova_local::profile::SHORT_ID_LEN;
 use nova_local::shares::SharedPaths;
 use nova_proto::ids::ImageDigest;
-use oci_spec::distribution::Reference;
 
 use crate::error::NameError;
 use crate::local::LocalImage;
-use crate::remote::parse_name;
 
-/// Validates `NAME[:TAG]`, and returns its short form.
-pub fn parse_tag(text: &str) -> Result<String, NameError> {
-    if parse_name(text)?.digest().is_some() {
-        return Err(NameError::TagWithDigest);
-    }
-    Ok(normalize(text))
-}
-
-/// Makes a result of [`parse_tag`] refer to `image`. Returns the ID of the image that loses the name, if any.
+/// Makes a [normalized](normalize) name refer to `image`. Returns the ID of the image that loses the name, if any.
 pub fn tag(store: &ImageStore, name: &str, image: &Image) -> io::Result<Option<ImageDigest>> {
     let named = NamedImage { id: image.id.clone(), stamp: None };
     let mut previous = None;
@@ -35,20 +25,6 @@ pub fn stored_name(reference: &str) -> io::Result<String> {
         Some(local) => Ok(local.name()),
         None => Ok(normalize(reference)),
     }
-}
-
-/// Returns the origin of an image: its real path, or its repository without the tag and digest.
-pub fn source(reference: &str, shared: &SharedPaths) -> Result<String, NameError> {
-    let local = LocalImage::parse(reference, shared)
-        .map_err(|cause| NameError::Path { reference: reference.to_owned(), cause })?;
-    if let Some(local) = local {
-        return Ok(local.name());
-    }
-
-    Ok(match normalize(reference).parse::<Reference>() {
-        Ok(name) if !reference.starts_with("sha256:") => format!("{}/{}", name.registry(), name.repository()),
-        _ => reference.to_owned(),
-    })
 }
 
 /// Returns the image whose ID starts with `reference`.

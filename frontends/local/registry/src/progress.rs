@@ -25,9 +25,6 @@ pub trait PullProgress: Sync {
     fn report(&self, event: PullEvent<'_>);
 }
 
-/// A [`PullProgress`] that ignores all events.
-pub struct NoProgress;
-
 pub(crate) type Reporter<'a> = &'a dyn PullProgress;
 
 /// The reporter for one layer.
@@ -61,8 +58,4 @@ impl<R: Read> Read for TrackedReader<'_, R> {
         }
         Ok(length)
     }
-}
-
-impl PullProgress for NoProgress {
-    fn report(&self, _event: PullEvent<'_>) {}
 }

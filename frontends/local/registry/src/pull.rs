@@ -1,6 +1,5 @@
 //! Decides whether an image must be fetched, and from which kind of source.
 
-use std::fs::File;
 use std::io::Read;
 
 use nova_images::store::{Image, ImageStore, NamedImage, normalize};
@@ -10,10 +9,9 @@ use nova_proto::ids::ImageDigest;
 
 use crate::error::{ImageError, PullError};
 use crate::local::{self, LocalImage, spool_decompressed};
-use crate::login::Login;
 use crate::names::find_by_id;
-use crate::progress::{NoProgress, PullProgress};
-use crate::remote::{self, parse_name};
+use crate::progress::PullProgress;
+use crate::remote;
 
 /// Fetches images with the user's own logins and files, and names them in the store.
 pub struct Puller<'a> {
@@ -56,16 +54,6 @@ impl<'a> Puller<'a> {
         }
     }
 
-    /// Like [`Self::ensure`], for a name from an untrusted file. It is never taken for a path or an ID.
-    pub fn ensure_named(&self, name: &str, policy: PullPolicy) -> Result<Image, PullError> {
-        parse_name(name)?;
-
-        match self.fetch_named(name, None, &SharedPaths::default(), policy) {
-            Ok(pulled) => Ok(pulled.image),
-            Err(error) => Err(PullError::new(self.home, name, error)),
-        }
-    }
-
     /// Pulls or imports an image, even if the store has its name.
     pub fn pull(&self, shared: &SharedPaths, reference: &str) -> Result<PulledImage, PullError> {
         self.fetch(shared, reference, PullPolicy::Always).map_err(|error| PullError::new(self.home, reference, error))
@@ -94,16 +82,6 @@ impl<'a> Puller<'a> {
         }
 
         let local = LocalImage::parse(reference, shared)?;
-        self.fetch_named(reference, local, shared, policy)
-    }
-
-    fn fetch_named(
-        &self,
-        reference: &str,
-        local: Option<LocalImage>,
-        shared: &SharedPaths,
-        policy: PullPolicy,
-    ) -> Result<PulledImage, ImageError> {
         let store = self.home.images();
         let name = local.as_ref().map_or_else(|| normalize(reference), LocalImage::name);
         let stamp = local.as_ref().and_then(LocalImage::stamp);
@@ -122,7 +100,7 @@ impl<'a> Puller<'a> {
             Some(local) => local.import(&store, shared, &*progress)?,
             None if reference.starts_with("sha256:") => return Err(ImageError::UnknownId),
             None if policy == PullPolicy::Never => return Err(ImageError::NotCached),
-            None => (remote::pull(&store, &name, &Login::DockerConfig, &*progress)?, Vec::new()),
+            None => (remote::pull(&store, &name, &*progress)?, Vec::new()),
         };
 
         let named = NamedImage { id, stamp };
@@ -132,24 +110,6 @@ impl<'a> Puller<'a> {
 
         Ok(PulledImage { image: find_added(&store, &named.id)?, tags })
     }
-}
-
-/// Pulls an image that `login` may read from its registry. Changes no name in the store.
-pub fn pull_from_registry(
-    home: &Home,
-    name: &str,
-    login: &Login,
-    progress: &dyn PullProgress,
-) -> Result<Image, PullError> {
-    let store = home.images();
-    let pulled = remote::pull(&store, name, login, progress).and_then(|id| find_added(&store, &id));
-    pulled.map_err(|error| PullError::new(home, name, error))
-}
-
-/// Imports an untrusted archive, and ignores its tags. Pass errors through [`describe`](crate::describe).
-pub fn import_untrusted(store: &ImageStore, archive: File) -> Result<Image, ImageError> {
-    let (id, _) = local::import_archive(store, archive, &NoProgress)?;
-    find_added(store, &id)
 }
 
 fn find_added(store: &ImageStore, id: &ImageDigest) -> Result<Image, ImageError> {

@@ -58,11 +58,7 @@ struct TokenResponse {
 pub(crate) struct Download(Response);
 
 impl<'a> Registry<'a> {
-    pub(crate) fn connect(
-        repository: &'a Repository,
-        login: &Login,
-        reporter: Reporter<'a>,
-    ) -> Result<Self, ImageError> {
+    pub(crate) fn connect(repository: &'a Repository, reporter: Reporter<'a>) -> Result<Self, ImageError> {
         let host = &repository.host;
         let server = if host == "docker.io" { DOCKER_HUB_SERVER } else { host };
         let secure =
@@ -70,7 +66,7 @@ impl<'a> Registry<'a> {
         let transport = Transport::new(&secure)?;
         let (base, response) = Retries::new(reporter).run(|| probe(&transport, &secure, server))?;
 
-        let login = login.resolve(host).unwrap_or_else(|error| {
+        let login = Login::load(host).unwrap_or_else(|error| {
             reporter
                 .report(PullEvent::Warning(&format!("pulling from {host} without credentials: {}", describe(&error))));
             Login::Anonymous
@@ -141,13 +137,13 @@ impl<'a> Registry<'a> {
         let headers = response.headers().get_all(WWW_AUTHENTICATE).into_iter().flat_map(|value| value.to_str());
         let mut challenges = headers.flat_map(ChallengeParser::new).flatten();
         let authorization = match challenges.find(|challenge| challenge.scheme.eq_ignore_ascii_case("bearer")) {
-            Some(challenge) if !matches!(self.login, Login::RegistryToken(_)) => {
+            Some(challenge) => {
                 // The scope for `/v2/` is only an example.
                 let scope = parameter(&challenge, "scope").filter(|_| *response.url() != self.base);
                 let scope = scope.unwrap_or_else(|| format!("repository:{}:pull", self.repository.path));
                 self.fetch_token(&challenge, scope)?
             }
-            _ => self.login.to_authorization(),
+            None => self.login.to_authorization(),
         };
 
         *self.authorization.lock().unwrap_or_else(PoisonError::into_inner) = authorization.clone();

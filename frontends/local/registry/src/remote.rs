@@ -15,7 +15,6 @@ use oci_spec::distribution::Reference;
 
 use crate::error::{ContentError, ImageError, NameError, RegistryError, describe};
 use crate::import::{Blob, Document, Source, digest_of, import, sha256};
-use crate::login::Login;
 use crate::progress::{LayerProgress, PullEvent, Reporter};
 use crate::registry::{Registry, Repository};
 use crate::retry::Retries;
@@ -32,7 +31,7 @@ struct RemoteSource<'a> {
 }
 
 /// Parses the name of an image in a registry.
-pub fn parse_name(name: &str) -> Result<Reference, NameError> {
+fn parse_name(name: &str) -> Result<Reference, NameError> {
     match normalize(name).parse() {
         Ok(reference) if !name.starts_with("sha256:") => Ok(reference),
         _ => Err(NameError::Invalid { name: name.to_owned() }),
@@ -40,17 +39,12 @@ pub fn parse_name(name: &str) -> Result<Reference, NameError> {
 }
 
 /// Resolves `name` in its registry, downloads the image if necessary, and returns its ID.
-pub(crate) fn pull(
-    store: &ImageStore,
-    name: &str,
-    login: &Login,
-    reporter: Reporter<'_>,
-) -> Result<ImageDigest, ImageError> {
+pub(crate) fn pull(store: &ImageStore, name: &str, reporter: Reporter<'_>) -> Result<ImageDigest, ImageError> {
     let reference = parse_name(name)?;
     let repository = Repository { host: reference.registry().to_owned(), path: reference.repository().to_owned() };
 
     for mirror in mirrors(&std::env::var(MIRRORS_VARIABLE).unwrap_or_default(), &repository)? {
-        match pull_from(store, &mirror, &reference, &login.for_mirror(), reporter) {
+        match pull_from(store, &mirror, &reference, reporter) {
             Err(error) if !error.is_disk_full() => {
                 reporter.report(PullEvent::Warning(&format!(
                     "skipping the mirror {}: {}",
@@ -62,7 +56,7 @@ pub(crate) fn pull(
         }
     }
 
-    pull_from(store, &repository, &reference, login, reporter)
+    pull_from(store, &repository, &reference, reporter)
 }
 
 fn mirrors(setting: &str, repository: &Repository) -> Result<Vec<Repository>, ImageError> {
@@ -89,10 +83,9 @@ fn pull_from(
     store: &ImageStore,
     repository: &Repository,
     reference: &Reference,
-    login: &Login,
     reporter: Reporter<'_>,
 ) -> Result<ImageDigest, ImageError> {
-    let registry = Registry::connect(repository, login, reporter)?;
+    let registry = Registry::connect(repository, reporter)?;
     let document = registry.manifest(reference.digest().or(reference.tag()).unwrap_or("latest"))?;
     if reference.digest().is_some_and(|digest| digest != sha256(&document).as_str()) {
         return Err(ContentError::ManifestDigest.into());
