@@ -71,36 +71,9 @@ pub struct ContainerOptions {
     pub extra_hosts: Vec<ExtraHost>,
     /// Size of `/dev/shm`, in bytes.
     pub shm_size: Option<u64>,
-    /// Whether even an empty command replaces the image's `CMD`.
-    pub clear_command: bool,
-    /// Read-only files, which are mounted after all other mounts.
-    pub files: Vec<InlineFile>,
     /// The main process's `host_term`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host_term: Option<String>,
-}
-
-/// A small file whose contents are part of the container's configuration, such as a secret of a Compose file.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-#[serde(deny_unknown_fields)]
-pub struct InlineFile {
-    /// Absolute path in the container.
-    pub target: PathBuf,
-    /// The contents.
-    pub text: String,
-    /// The owner.
-    pub uid: u32,
-    /// The group.
-    pub gid: u32,
-    /// Permission bits, up to `0o777`.
-    pub mode: u32,
-}
-
-impl std::fmt::Debug for InlineFile {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("InlineFile").field("target", &self.target).finish_non_exhaustive()
-    }
 }
 
 impl ContainerOptions {

@@ -22,8 +22,6 @@ const MAX_ARGUMENTS: usize = 4096;
 /// Linux's `MAX_ARG_STRLEN`, the limit on one argument or variable.
 const MAX_ARGUMENT_LEN: usize = 128 * 1024;
 const MAX_MOUNTS: usize = 64;
-/// Total size of the inline files. A guest's whole configuration can have 1 MiB.
-const MAX_FILES_BYTES: usize = 256 << 10;
 const MAX_HOSTNAMES: usize = 32;
 /// Linux's `HOST_NAME_MAX`.
 const MAX_HOSTNAME_LEN: usize = 64;
@@ -31,7 +29,7 @@ const MAX_HOSTNAME_LEN: usize = 64;
 const MAX_PIDS: u64 = 1 << 22;
 const DEFAULT_MEMORY_MIB: u32 = 256;
 /// The memory of a microVM that runs an image and has no limit.
-pub const DEFAULT_IMAGE_MEMORY_MIB: u32 = 2048;
+const DEFAULT_IMAGE_MEMORY_MIB: u32 = 2048;
 /// The smallest microVM for an image. The container's cgroup enforces a lower limit.
 const MIN_IMAGE_VM_MIB: u32 = 256;
 const DAY_S: u64 = 86_400;
@@ -145,22 +143,7 @@ fn image(c: &mut Checker, spec: &GuestSpec, memory_limit_mib: Option<u32>) -> Im
     }
 }
 
-fn check_files(c: &mut Checker, options: &ContainerOptions) {
-    let size: usize = options.files.iter().map(|file| file.text.len()).sum();
-    if size > MAX_FILES_BYTES || options.files.len() > MAX_MOUNTS {
-        c.fail("files", format!("there are more than {MAX_MOUNTS} files, or more than 256 KiB"), "mount some instead");
-    }
-
-    for file in &options.files {
-        if !file.target.is_absolute() || file.mode > 0o777 {
-            let cause = format!("{:?} has an invalid path or mode", file.target);
-            c.fail("files", cause, "use an absolute path, and a mode such as 0440");
-        }
-    }
-}
-
 fn check_options(c: &mut Checker, options: &ContainerOptions) {
-    check_files(c, options);
     c.list("hostnames", &options.hostnames, MAX_HOSTNAMES, |c, text, _| {
         c.parse("hostnames", text, "use a name like db", hostname)
     });

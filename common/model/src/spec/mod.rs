@@ -16,7 +16,6 @@ use nova_proto::ids::TenantId;
 
 pub(crate) use self::checker::{Checker, Segment};
 pub use self::checker::{FieldError, SpecError};
-pub use self::guest::DEFAULT_IMAGE_MEMORY_MIB;
 pub(crate) use self::guest::{DEFAULT_GUEST, DEFAULT_OPTIONS};
 pub(crate) use self::pod::check_label;
 pub use self::types::*;

@@ -107,7 +107,6 @@ impl Draft {
         let guest = &self.workload.guest;
         let health_test = guest.healthcheck.iter().flat_map(|check| &check.test);
         let words = guest.command.iter().chain(guest.entrypoint.iter().flatten()).chain(health_test);
-        let words = words.chain(guest.options.files.iter().map(|file| &file.text));
         let texts: Vec<_> = words.chain(guest.env.iter().flat_map(<[_; 2]>::from)).chain(&guest.workdir).collect();
 
         for (secret, (_, value)) in self.workload.secrets.iter().zip(&self.secrets) {

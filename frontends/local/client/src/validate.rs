@@ -8,7 +8,6 @@ const FIELD_NAMES: &[(&[&str], &str)] = &[
     (&["guest", "command"], "the command"),
     (&["guest", "entrypoint"], "--entrypoint"),
     (&["guest", "env"], "--env"),
-    (&["guest", "files"], "files"),
     (&["guest", "extra_hosts"], "--add-host"),
     (&["guest", "healthcheck", "test"], "--health-cmd"),
     (&["guest", "healthcheck"], "--health-*"),

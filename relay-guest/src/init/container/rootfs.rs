@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt, chown};
+use std::os::unix::fs::{FileTypeExt, MetadataExt, chown};
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nova_linux::files::{create_world_readable, proc_fd_path};
 use nova_linux::root_dir::{Lookup, RootDir};
-use nova_proto::container::{ContainerConfig, InlineFile, Mount, MountSource, RootFs, Storage, VOLUME_DATA_DIR};
+use nova_proto::container::{ContainerConfig, Mount, MountSource, RootFs, Storage, VOLUME_DATA_DIR};
 use nova_proto::guest::GuestConfig;
 use rustix::mount::{MountAttrFlags, MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 
@@ -73,9 +73,6 @@ pub(super) fn prepare(config: &GuestConfig, container: &ContainerConfig) -> Resu
     }
 
     mount_parents_first(&root, pending)?;
-    for (index, file) in container.options.files.iter().enumerate() {
-        mount_inline_file(&root, file, index).map_err(mount_error(&file.target))?;
-    }
 
     for (dir, is_read_only) in guest_dirs(config).map_err(failed_to("prepare the socket directory"))? {
         let source = create_world_readable(dir).and_then(|()| File::open(dir)).map_err(mount_error(dir))?;
@@ -313,17 +310,6 @@ fn mount_in_root(root: &RootDir, source: &File, target: &Path, is_read_only: boo
         return attach(clone_mounts(source, MountAttrFlags::MOUNT_ATTR_RDONLY)?, &mount_point);
     }
     bind(source, &mount_point, is_read_only)
-}
-
-/// The contents stay in memory, and so never reach the writable layer.
-fn mount_inline_file(root: &RootDir, file: &InlineFile, index: usize) -> io::Result<()> {
-    let path = Path::new(STATE_DIR).join(format!("file{index}"));
-    fs::write(&path, &file.text)?;
-    let source = File::open(&path)?;
-
-    source.set_permissions(fs::Permissions::from_mode(file.mode))?;
-    chown(&path, Some(file.uid), Some(file.gid))?;
-    mount_in_root(root, &source, &file.target, true)
 }
 
 fn is_null_device(file: &File) -> io::Result<bool> {

@@ -89,7 +89,6 @@ endpoints:
       image: redis:7
       entrypoint: [/bin/sh]
       command: [run.sh]
-      clear_command: true
       env: {MODE: fast}
       workdir: /app
       user: redis
@@ -118,7 +117,6 @@ endpoints:
       ulimits: [{name: nofile, soft: 100, hard: 200}]
       sysctls: {net.core.somaxconn: "1024"}
       extra_hosts: [{name: db.test, address: 10.0.0.1}]
-      files: [{target: /etc/motd, text: hello, uid: 0, gid: 0, mode: 292}]
       healthcheck: {test: [CMD, check], interval_ms: 1000, timeout_ms: 100, start_period_ms: 100, retries: 2}
       mounts:
         - {target: /src, host_path: /srv/src, read_only: true}

@@ -50,8 +50,8 @@ pub(crate) use drivers::DriverOptions;
 pub use drivers::{GuestDrivers, GuestMode};
 pub(crate) use image::VolumeClaim;
 pub use image::{
-    Container, DEFAULT_PIDS_LIMIT, ImageHost, ImageOptions, JailedTools, UnenforceableLimitError, resource_limits,
-    sharing_remedy, workspace_tree,
+    Container, ImageHost, ImageOptions, JailedTools, UnenforceableLimitError, resource_limits, sharing_remedy,
+    workspace_tree,
 };
 pub use kata::KataOptions;
 pub(crate) use kind::GuestKind;
@@ -62,7 +62,7 @@ pub(crate) use serial::{is_relay_ready, wait_for_relay};
 use service::ServiceGuest;
 use trust::TrustMirror;
 pub use trust::{EXPORT_DIR, SANDBOX_TRUST_DIR};
-pub use vm_config::{DEFAULT_IMAGE_CPUS, VmConfig, VmSize};
+pub use vm_config::{VmConfig, VmSize};
 pub use vm_options::{VmOptions, VsockKind};
 
 /// Timeout for a process to create its socket.

@@ -11,7 +11,7 @@ use super::platform::{IS_X86_64, PLATFORM};
 /// Guest memory in MiB if the placement does not specify it.
 const DEFAULT_MEMORY_MIB: u32 = 256;
 /// The vCPUs of an image without a CPU limit, under KVM.
-pub const DEFAULT_IMAGE_CPUS: u64 = 2;
+const DEFAULT_IMAGE_CPUS: u64 = 2;
 
 /// Slow initcalls for features that an app has no privileges to use. A kernel ignores the names that it lacks.
 const UNUSED_INITCALLS: &[&str] = &[

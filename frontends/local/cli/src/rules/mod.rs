@@ -105,7 +105,6 @@ fn workloads_file(workloads: Vec<Workload>) -> Value {
     let mut pods = Vec::new();
     for mut workload in workloads.into_iter().filter(|workload| workload.damage.is_none()) {
         workload.spec.guest.env.retain(|_, value| is_placeholder(value));
-        workload.spec.guest.options.files.clear();
         let mut pod = json!(pod::spec(&workload));
         remove_defaults(&mut pod);
         pods.push(pod);

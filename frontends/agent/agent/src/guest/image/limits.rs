@@ -8,7 +8,7 @@ use nova_proto::container::ResourceLimits;
 use nova_proto::spec::Runtime;
 
 /// Stops a fork bomb. It is twice Podman's default, to leave room for browsers and parallel builds.
-pub const DEFAULT_PIDS_LIMIT: u64 = 4096;
+const DEFAULT_PIDS_LIMIT: u64 = 4096;
 
 /// A container on the host's kernel asks for a limit whose cgroup controller the node lacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

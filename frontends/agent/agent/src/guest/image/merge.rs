@@ -12,7 +12,7 @@ const DEFAULT_HEALTH_RETRIES: u32 = 3;
 
 pub(super) fn process(image: &ImageConfig, guest: &Launch, launch: &ImageLaunch) -> Result<Process, GuestError> {
     // The image's CMD holds arguments for its own ENTRYPOINT only.
-    let uses_cmd = guest.command.is_empty() && launch.entrypoint.is_none() && !launch.options.clear_command;
+    let uses_cmd = guest.command.is_empty() && launch.entrypoint.is_none();
     let entrypoint = launch.entrypoint.as_ref().unwrap_or(&image.entrypoint);
     let entrypoint: &[String] = if *entrypoint == [""] { &[] } else { entrypoint };
     let command: &[String] = if uses_cmd { &image.cmd } else { &guest.command };
@@ -104,10 +104,6 @@ mod tests {
         assert_eq!(args(Some("sh"), "").unwrap(), "sh");
         assert_eq!(args(Some(","), "ls").unwrap(), "ls");
         assert_eq!(args(Some(""), ""), None);
-
-        let mut launch = ImageLaunch::default();
-        launch.options.clear_command = true;
-        assert_eq!(process(&image, &Launch::default(), &launch).unwrap().args, ["init"]);
     }
 
     #[test]

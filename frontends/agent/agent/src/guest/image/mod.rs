@@ -21,7 +21,7 @@ use nova_model::{ImageLaunch, MountSource};
 use nova_proto::container::{ContainerConfig, RootFs};
 use nova_proto::spec::Runtime;
 
-pub use self::limits::{DEFAULT_PIDS_LIMIT, UnenforceableLimitError, resource_limits};
+pub use self::limits::{UnenforceableLimitError, resource_limits};
 pub use self::storage::sharing_remedy;
 pub(crate) use self::storage::{Device, DeviceSource, LAYER_DIR, ShareOwner, VolumeClaim};
 use self::storage::{Devices, VolumeClaims};
