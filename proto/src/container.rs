@@ -272,10 +272,6 @@ pub struct FileStat {
     pub path: PathBuf,
     /// `st_mode`: the type and the permissions.
     pub mode: u32,
-    /// Size in bytes.
-    pub size: u64,
-    /// Time of the last modification, in Unix seconds.
-    pub modified: i64,
 }
 
 impl FileStat {
@@ -318,9 +314,9 @@ pub enum Message {
     Start(WindowSize),
     /// To the guest: start the JSON-encoded [`Process`].
     Exec(WindowSize, Vec<u8>),
-    /// To the monitor: join the main process's streams, starting with the output that was logged at or after this time,
-    /// in Unix milliseconds. Any number of clients can, and leaving does not close standard input.
-    Attach(u64),
+    /// To the monitor: join the main process's streams, without its earlier output. Any number of clients can, and
+    /// leaving does not close standard input.
+    Attach,
     /// To the guest: input for the process.
     Stdin(Vec<u8>),
     /// To the guest: end of input.
@@ -333,9 +329,8 @@ pub enum Message {
     Clock(u64),
     /// To the guest: serve the JSON-encoded [`FileRequest`].
     Files(Vec<u8>),
-    /// To the host: the process has started, with this PID in the container. That is 0 for a file session, and may be
-    /// 0 if the process has already exited.
-    Started(u32),
+    /// To the host: the process has started.
+    Started,
     /// To the host: standard output, or the output of the terminal.
     Stdout(Vec<u8>),
     /// To the host: standard error.
@@ -366,14 +361,14 @@ impl Message {
         let (kind, payload): (u8, &[u8]) = match self {
             Self::Start(size) => (1, &size.encode()),
             Self::Exec(size, process) => (2, &[&size.encode(), &process[..]].concat()),
-            Self::Attach(since) => (9, &since.to_be_bytes()),
+            Self::Attach => (9, &[]),
             Self::Stdin(data) => (3, data),
             Self::StdinClosed => (4, &[]),
             Self::Resize(size) => (5, &size.encode()),
             Self::Signal(signal) => (6, &[*signal]),
             Self::Clock(time) => (7, &time.to_be_bytes()),
             Self::Files(request) => (8, request),
-            Self::Started(pid) => (16, &pid.to_be_bytes()),
+            Self::Started => (16, &[]),
             Self::Stdout(data) => (17, data),
             Self::Stderr(data) => (18, data),
             Self::Health(is_healthy) => (19, &[u8::from(*is_healthy)]),
@@ -399,14 +394,14 @@ impl Message {
         let message = match (kind, payload) {
             (1, &[a, b, c, d]) => Self::Start(WindowSize::decode([a, b, c, d])),
             (2, &[a, b, c, d, ref process @ ..]) => Self::Exec(WindowSize::decode([a, b, c, d]), process.to_vec()),
-            (9, since) => Self::Attach(u64::from_be_bytes(since.try_into().map_err(|_| InvalidMessageError)?)),
+            (9, []) => Self::Attach,
             (3, data) => Self::Stdin(data.to_vec()),
             (4, []) => Self::StdinClosed,
             (5, &[a, b, c, d]) => Self::Resize(WindowSize::decode([a, b, c, d])),
             (6, &[signal]) => Self::Signal(signal),
             (7, time) => Self::Clock(u64::from_be_bytes(time.try_into().map_err(|_| InvalidMessageError)?)),
             (8, request) => Self::Files(request.to_vec()),
-            (16, &[a, b, c, d]) => Self::Started(u32::from_be_bytes([a, b, c, d])),
+            (16, []) => Self::Started,
             (17, data) => Self::Stdout(data.to_vec()),
             (18, data) => Self::Stderr(data.to_vec()),
             (19, &[health @ (0 | 1)]) => Self::Health(health == 1),
@@ -485,7 +480,8 @@ mod tests {
             Message::StdinClosed,
             Message::Resize(size),
             Message::Signal(9),
-            Message::Started(7),
+            Message::Attach,
+            Message::Started,
             Message::Stdout(vec![1; MAX_PAYLOAD_LEN]),
             Message::Stderr(Vec::new()),
             Message::Health(true),

@@ -1,7 +1,6 @@
 //! The parameters with which the node agent starts a pod's guest.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
@@ -133,18 +132,6 @@ impl FromStr for RestartPolicy {
     }
 }
 
-impl fmt::Display for RestartPolicy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::No => f.write_str("no"),
-            Self::OnFailure(None) => f.write_str("on-failure"),
-            Self::OnFailure(Some(retries)) => write!(f, "on-failure:{retries}"),
-            Self::Always => f.write_str("always"),
-            Self::UnlessStopped => f.write_str("unless-stopped"),
-        }
-    }
-}
-
 /// Parses a signal as Docker does: `15`, `TERM`, `SIGTERM` or `SIGRTMIN+3`.
 pub fn parse_signal(text: &str) -> Result<u8, ValueError> {
     let upper = text.to_ascii_uppercase();
@@ -185,9 +172,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn restart_policies_round_trip() {
-        for text in ["no", "on-failure", "on-failure:3", "always", "unless-stopped"] {
-            assert_eq!(text.parse::<RestartPolicy>().unwrap().to_string(), text);
+    fn parses_restart_policies() {
+        for (text, policy) in [
+            ("no", RestartPolicy::No),
+            ("on-failure", RestartPolicy::OnFailure(None)),
+            ("on-failure:3", RestartPolicy::OnFailure(Some(3))),
+            ("always", RestartPolicy::Always),
+            ("unless-stopped", RestartPolicy::UnlessStopped),
+        ] {
+            assert_eq!(text.parse::<RestartPolicy>().unwrap(), policy);
         }
     }
 

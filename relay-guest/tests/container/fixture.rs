@@ -190,7 +190,7 @@ impl Session {
         let mut stdout = String::new();
         while !stdout.contains(text) {
             match self.receive() {
-                Message::Started(_) => {}
+                Message::Started => {}
                 Message::Stdout(data) => stdout += &String::from_utf8_lossy(&data),
                 other => panic!("expected {text:?}, got {stdout:?} and {other:?}"),
             }

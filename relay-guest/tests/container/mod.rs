@@ -21,7 +21,7 @@ fn carries_streams_and_exit_code() {
     let mut container = Container::new("su web -c 'cat >/dev/stdout; echo error >/dev/stderr'; exit 42");
     container.config()["process"]["stdin"] = json!(true);
     let session = container.start();
-    assert_eq!(session.receive(), Message::Started(1));
+    assert_eq!(session.receive(), Message::Started);
 
     // Several times the capacity of all buffers on the way.
     let input: String = (0..500_000).map(|number| format!("{number}\n")).collect();
@@ -159,7 +159,7 @@ fn late_stop_keeps_exit_code() {
 fn stop_ends_wait_for_stalled_host() {
     let mut container = Container::new("exit 3");
     let main = container.start();
-    assert!(matches!([main.receive(), main.receive()], [Message::Started(_), Message::Exit(3)]));
+    assert!(matches!([main.receive(), main.receive()], [Message::Started, Message::Exit(3)]));
 
     container.request_stop();
     assert_eq!(container.wait(), 3);
@@ -198,26 +198,13 @@ fn kills_container_when_relay_exits() {
 
 #[test]
 #[ignore = "needs root and nova tools"]
-fn reports_pid_in_container() {
-    let mut container = Container::new("sleep 1000");
-    let main = container.start();
-    assert_eq!(main.receive(), Message::Started(1));
-
-    let exec = container.exec(&json!({"args": ["sleep", "1000"]}));
-    let Message::Started(pid) = exec.receive() else { panic!("the exec did not start") };
-    container.shell(&format!("kill {pid}")).success();
-    assert_eq!(exec.finish().code, 143);
-}
-
-#[test]
-#[ignore = "needs root and nova tools"]
 fn reports_health_changes() {
     let mut container = Container::new("sleep 1000");
     let check = ["sh", "-c", "seq 100000; test ! -e /hang || sleep 1000"];
     container.config()["healthcheck"] =
         json!({"args": check, "interval_ms": 10, "timeout_ms": 1000, "start_period_ms": 600_000, "retries": 1});
     let main = container.start();
-    assert_eq!([main.receive(), main.receive()], [Message::Started(1), Message::Health(true)]);
+    assert_eq!([main.receive(), main.receive()], [Message::Started, Message::Health(true)]);
 
     container.shell("touch /hang").success();
     assert_eq!(main.receive(), Message::Health(false));

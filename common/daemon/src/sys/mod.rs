@@ -42,8 +42,7 @@ pub fn is_resource_exhausted(error: &io::Error) -> bool {
     error.raw_os_error().is_some_and(|code| [EMFILE, ENFILE, ENOMEM, ENOBUFS, EAGAIN].contains(&code))
 }
 
-/// Returns the number of bytes written to a TCP socket that the peer has not acknowledged (`TIOCOUTQ`). For a Unix
-/// socket, it is the memory of the data that the peer has not read.
+/// Returns the number of bytes written to a TCP socket that the peer has not acknowledged (`TIOCOUTQ`).
 pub fn unacked_bytes(socket: BorrowedFd<'_>) -> u32 {
     let mut bytes: libc::c_int = 0;
     // SAFETY: the kernel writes one `c_int` to a local that outlives the call. On failure it stays zero.

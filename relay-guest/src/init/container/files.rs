@@ -80,7 +80,7 @@ fn enter_root(is_read_only: bool) -> io::Result<()> {
 fn stat(path: &Path, follow: bool) -> io::Result<FileStat> {
     let path = resolve(path, follow)?;
     let metadata = path.symlink_metadata()?;
-    Ok(FileStat { path, mode: metadata.mode(), size: metadata.len(), modified: metadata.mtime() })
+    Ok(FileStat { path, mode: metadata.mode() })
 }
 
 fn write(dir: &Path, owner: Option<Owner>) -> io::Result<()> {

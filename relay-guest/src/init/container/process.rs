@@ -51,14 +51,6 @@ impl RunningProcess {
         Self { pid, exit_code, cancelled_group: Cell::new(None), stdout, stderr }
     }
 
-    /// Returns its PID in the container's namespace, unless it runs outside that or has been reaped.
-    pub(super) fn container_pid(&self) -> Option<u32> {
-        let status = std::fs::read(format!("/proc/{}/status", self.pid)).ok()?;
-        let status = String::from_utf8_lossy(&status);
-        let pids = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;
-        pids.split_whitespace().nth(1)?.parse().ok()
-    }
-
     /// Waits for the process to exit, and returns its exit code.
     pub(super) async fn wait(&self) -> u8 {
         self.exit_code.clone().wait_for(Option::is_some).await.ok().and_then(|code| *code).unwrap_or(u8::MAX)

@@ -48,7 +48,7 @@ impl Session {
 
     /// Reports a start without a process, and waits until the host disconnects.
     pub(super) async fn idle(&mut self) {
-        if Message::Started(0).write(&mut self.writer).await.is_ok() {
+        if Message::Started.write(&mut self.writer).await.is_ok() {
             while self.receive().await.is_ok() {}
         }
     }
@@ -65,7 +65,7 @@ impl Session {
         report: impl AsyncFnOnce(&mpsc::Sender<Message>),
     ) -> io::Result<()> {
         let Self { reader, writer } = self;
-        Message::Started(process.container_pid().unwrap_or(0)).write(writer).await?;
+        Message::Started.write(writer).await?;
 
         // With a single writer, cancelling a producer cannot truncate a message.
         let (messages, mut queue) = mpsc::channel::<Message>(1);

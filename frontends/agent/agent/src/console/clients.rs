@@ -1,14 +1,8 @@
 //! The clients that receive the output of the main process.
 
-use std::io;
-use std::path::Path;
-
 use nova_daemon::net::unix::UnixStream;
 use nova_proto::container::Message;
 use tokio::io::WriteHalf;
-
-use super::log::LogReader;
-use super::sessions::Attachment;
 
 /// The attached clients. A slow one slows the container down, and a disconnected one is dropped.
 #[derive(Default)]
@@ -19,14 +13,11 @@ impl AttachedClients {
         self.0.push(writer);
     }
 
-    /// Adds a client after it has caught up with the log in `dir`, which must not grow meanwhile.
-    pub(super) async fn add_with_replay(&mut self, mut attachment: Attachment, dir: &Path) {
+    /// Adds a client of a running container, and drops those that have left.
+    pub(super) async fn add_late(&mut self, writer: WriteHalf<UnixStream>) {
         // A silent container would otherwise keep the sockets of all its past clients.
         self.send(&Message::Stdout(Vec::new())).await;
-
-        if replay(&mut attachment, dir).await.is_ok() {
-            self.add(attachment.writer);
-        }
+        self.add(writer);
     }
 
     /// Sends a message to each client. Cancellation drops those that have yet to receive all of it.
@@ -35,21 +26,6 @@ impl AttachedClients {
             if message.write(&mut writer).await.is_ok() {
                 self.add(writer);
             }
-        }
-    }
-}
-
-async fn replay(Attachment { since, writer }: &mut Attachment, dir: &Path) -> io::Result<()> {
-    let mut log = LogReader::new(dir);
-    loop {
-        let chunks = log.read()?;
-        if chunks.is_empty() {
-            return Ok(());
-        }
-
-        for chunk in chunks.into_iter().filter(|chunk| chunk.time >= *since) {
-            let message = if chunk.is_stderr { Message::Stderr(chunk.data) } else { Message::Stdout(chunk.data) };
-            message.write(writer).await?;
         }
     }
 }

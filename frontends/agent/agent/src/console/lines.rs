@@ -51,12 +51,6 @@ impl LineReader {
         if self.total_len > LogReader::CAPACITY { Ok(None) } else { self.read() }
     }
 
-    /// Discards the output that the log holds now.
-    pub fn skip_existing(&mut self) -> io::Result<()> {
-        while self.read_backlog()?.is_some() {}
-        Ok(())
-    }
-
     /// Returns the unfinished lines.
     pub fn take_partial(&mut self) -> Vec<LogChunk> {
         self.partial.iter_mut().filter_map(Option::take).collect()

@@ -7,7 +7,7 @@
 //!
 //! Like conmon, it is a separate process so that containers outlive the agent. Clients speak the
 //! [console protocol](nova_proto::container) without a hello, so they never see the token. `Start` attaches to the main
-//! process of a container that waits for a client. `Attach` and `Resize` reach that process at any time. Other sessions
+//! process of a container that waits for a client. `Attach` reaches that process at any time. Other sessions
 //! wait until the container has started and are then proxied.
 
 mod clients;

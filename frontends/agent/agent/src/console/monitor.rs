@@ -21,7 +21,7 @@ use tracing::{debug, warn};
 use super::clients::AttachedClients;
 use super::config::MonitorConfig;
 use super::log::LogWriter;
-use super::sessions::{Attachment, Client, Sessions, sanitize};
+use super::sessions::{Client, Sessions, sanitize};
 use super::status::ContainerStatus;
 use super::{clock, socket};
 use crate::history::now_ms;
@@ -62,7 +62,7 @@ pub enum MonitorError {
 /// The receivers for the channels of [`Sessions`].
 struct Requests {
     start: mpsc::Receiver<(WindowSize, Client)>,
-    attach: mpsc::Receiver<Attachment>,
+    attach: mpsc::Receiver<WriteHalf<UnixStream>>,
     input: mpsc::Receiver<Message>,
 }
 
@@ -132,7 +132,7 @@ async fn run_container(
                 starter = Some(client.reader);
                 clients.add(client.writer);
             }
-            Some(attachment) = requests.attach.recv() => clients.add(attachment.writer),
+            Some(writer) = requests.attach.recv() => clients.add(writer),
             () = sleep(ATTACH_TIMEOUT) => {}
         }
     }
@@ -163,7 +163,6 @@ async fn run_container(
     let recorded = recorder.update(|status| {
         status.exit_code = Some(code);
         status.is_timed_out = is_timed_out;
-        status.finished_at = Some(now_ms());
     });
 
     // All output is in the clients' socket buffers, which outlive this process. A client that is too slow for this
@@ -225,14 +224,14 @@ async fn forward_output(
     guest: ReadHalf<GuestStream>,
     recorder: &mut Recorder,
     clients: &mut AttachedClients,
-    mut attachments: mpsc::Receiver<Attachment>,
+    mut attachments: mpsc::Receiver<WriteHalf<UnixStream>>,
 ) -> io::Result<u8> {
     let mut guest = MessageReader::new(guest);
     loop {
         let message = tokio::select! {
             biased;
-            Some(attachment) = attachments.recv() => {
-                clients.add_with_replay(attachment, &recorder.dir).await;
+            Some(writer) = attachments.recv() => {
+                clients.add_late(writer).await;
                 continue;
             }
             message = guest.next() => sanitize(message?),
@@ -242,7 +241,7 @@ async fn forward_output(
             // The guest probes the connection with these while the container does not read its input.
             Message::Stdout(data) if data.is_empty() => continue,
             Message::Stdout(_) | Message::Stderr(_) => recorder.log.append(now_ms(), &message),
-            Message::Started(_) => recorder.update(|status| status.started_at = status.started_at.or(Some(now_ms()))),
+            Message::Started => recorder.update(|status| status.started_at = status.started_at.or(Some(now_ms()))),
             Message::Health(is_healthy) => recorder.update(|status| status.is_healthy = Some(*is_healthy)),
             Message::Error(text) => recorder.update(|status| status.error = Some(text.clone())),
             Message::OutOfMemory => recorder.update(|status| status.is_oom_killed = true),

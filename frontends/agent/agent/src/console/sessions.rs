@@ -26,13 +26,6 @@ pub(super) struct Client {
     pub(super) writer: WriteHalf<UnixStream>,
 }
 
-/// A client that wants the output of the main process.
-pub(super) struct Attachment {
-    /// The time of the first output to replay from the log, in Unix milliseconds.
-    pub(super) since: u64,
-    pub(super) writer: WriteHalf<UnixStream>,
-}
-
 /// The state that sessions share with the monitor.
 pub(super) struct Sessions {
     pub(super) config: MonitorConfig,
@@ -40,7 +33,7 @@ pub(super) struct Sessions {
     /// Hands the first client that sends `Start` to the monitor, which then closes the channel.
     pub(super) start: mpsc::Sender<(WindowSize, Client)>,
     /// Hands the clients that send `Attach` to the monitor.
-    pub(super) attach: mpsc::Sender<Attachment>,
+    pub(super) attach: mpsc::Sender<WriteHalf<UnixStream>>,
     /// Messages for the main process.
     pub(super) input: mpsc::Sender<Message>,
     /// Notified of each new client.
@@ -60,16 +53,15 @@ impl Sessions {
                     client.refuse("the container has started without this client").await
                 }
             },
-            Message::Attach(since) => self.attach(since, client).await,
-            request @ Message::Resize(_) => self.input.send(request).await.map_err(io::Error::other),
+            Message::Attach => self.attach(client).await,
             request @ (Message::Exec(..) | Message::Files(_)) => self.exec(&request, client).await,
             request @ Message::Signal(_) => timeout(REQUEST_TIMEOUT, self.signal(&request)).await?,
-            _ => client.refuse("the first message must be Start, Attach, Exec, Files, Resize or Signal").await,
+            _ => client.refuse("the first message must be Start, Attach, Exec, Files or Signal").await,
         }
     }
 
-    async fn attach(&self, since: u64, Client { mut reader, writer }: Client) -> io::Result<()> {
-        if self.attach.send(Attachment { since, writer }).await.is_ok() {
+    async fn attach(&self, Client { mut reader, writer }: Client) -> io::Result<()> {
+        if self.attach.send(writer).await.is_ok() {
             self.forward_input(&mut reader).await;
         }
         Ok(())

@@ -17,7 +17,6 @@ const MAX_FILE_BYTES: u64 = 1 << 20;
 #[serde(default)]
 pub struct ContainerStatus {
     pub started_at: Option<u64>,
-    pub finished_at: Option<u64>,
     pub exit_code: Option<u8>,
     /// Whether the container has failed after the kernel killed one of its processes for lack of memory.
     pub is_oom_killed: bool,

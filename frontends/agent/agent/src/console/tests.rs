@@ -124,13 +124,13 @@ async fn records_output_and_status() {
     let fixture = Fixture::start(false);
     let mut guest = fixture.accept(Message::Start(WindowSize::default())).await;
     assert_eq!(fixture.dir.join("console.sock").metadata().unwrap().mode() & 0o777, 0o600);
-    guest.send([Message::Started(1), Message::Stdout(b"out".into()), Message::Stderr(b"err".into())]).await;
+    guest.send([Message::Started, Message::Stdout(b"out".into()), Message::Stderr(b"err".into())]).await;
     guest.send([Message::Health(true), Message::Exit(3)]).await;
     fixture.monitor.await.unwrap().unwrap();
 
     let status = ContainerStatus::read(&fixture.dir).unwrap();
     assert_eq!((status.exit_code, status.is_healthy), (Some(3), Some(true)));
-    assert!(status.started_at.is_some() && status.started_at <= status.finished_at);
+    assert!(status.started_at.is_some());
     let chunks = LogReader::new(&fixture.dir).read().unwrap();
     let chunks: Vec<_> = chunks.iter().map(|chunk| (chunk.is_stderr, &chunk.data[..])).collect();
     assert_eq!(chunks, [(false, &b"out"[..]), (true, b"err")]);
@@ -141,7 +141,7 @@ async fn time_limit_needs_no_cooperation() {
     let limit = TimeLimit { duration: Duration::ZERO, stop_signal: 15, stop_timeout: Duration::from_secs(600) };
     let fixture = Fixture::with_time_limit(false, Some(limit));
     let mut guest = fixture.accept(Message::Start(WindowSize::default())).await;
-    guest.send([Message::Started(1)]).await;
+    guest.send([Message::Started]).await;
     let _ignored = fixture.accept(Message::Signal(15)).await;
 
     tokio::time::pause();
@@ -160,7 +160,7 @@ async fn relays_attached_client_despite_log_errors() {
     client.send(input.clone()).await;
     let mut guest = fixture.accept(Message::Start(SIZE)).await;
     guest.expect(input).await;
-    let output = || [Message::Started(1)].into_iter().chain(bulk_output()).chain([Message::Exit(0)]);
+    let output = || [Message::Started].into_iter().chain(bulk_output()).chain([Message::Exit(0)]);
     tokio::join!(guest.send(output()), client.expect(output()));
     fixture.monitor.await.unwrap().unwrap();
 }
@@ -177,20 +177,19 @@ async fn container_outlives_its_client() {
 }
 
 #[tokio::test]
-async fn late_client_catches_up() {
+async fn late_client_joins_streams() {
     let fixture = Fixture::start(true);
-    let mut first = fixture.client(Message::Attach(0)).await;
+    let mut first = fixture.client(Message::Attach).await;
     let mut guest = fixture.accept(Message::Start(WindowSize::default())).await;
     guest.send([Message::Stdout(b"early".into())]).await;
     first.expect([Message::Stdout(b"early".into())]).await;
     drop(first);
 
-    let mut second = fixture.client(Message::Attach(0)).await;
-    second.expect([Message::Stdout(b"early".into())]).await;
+    let mut second = fixture.client(Message::Attach).await;
     second.send([Message::Stdin(b"input".into())]).await;
     guest.expect([Message::Stdin(b"input".into())]).await;
 
-    drop(fixture.client(Message::Resize(SIZE)).await);
+    second.send([Message::Resize(SIZE)]).await;
     guest.expect([Message::Resize(SIZE)]).await;
 
     guest.send([Message::Stderr(b"late".into()), Message::Exit(0)]).await;
@@ -203,7 +202,7 @@ async fn proxies_exec_and_signal_sessions() {
     let exec = Message::Exec(SIZE, b"{}".into());
     let mut client = fixture.client(exec.clone()).await;
     let mut main = fixture.accept(Message::Start(WindowSize::default())).await;
-    main.send([Message::Started(1)]).await;
+    main.send([Message::Started]).await;
 
     let mut guest = fixture.accept(exec).await;
     client.send([Message::Signal(2)]).await;
@@ -229,7 +228,7 @@ async fn escapes_and_shortens_guest_errors() {
 
 #[tokio::test]
 async fn fails_without_exit_message() {
-    for last in [Message::Started(1), Message::Stdin(Vec::new())] {
+    for last in [Message::Started, Message::Stdin(Vec::new())] {
         let fixture = Fixture::start(false);
         fixture.accept(Message::Start(WindowSize::default())).await.send([last]).await;
         assert!(matches!(fixture.monitor.await.unwrap(), Err(MonitorError::Console(_))));

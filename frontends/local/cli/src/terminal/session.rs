@@ -32,8 +32,6 @@ const EXIT_KILLED: u8 = 137;
 const EXIT_BROKEN_PIPE: u8 = 141;
 /// Time for which a program sees a different window size, so that it notices the change.
 const REDRAW_DELAY: Duration = Duration::from_millis(250);
-/// A time after all logged output. A replay would repeat queries to the terminal, whose responses become input.
-const NO_REPLAY: u64 = u64::MAX;
 const FORWARDED_SIGNALS: [Signal; 6] = [SIGINT, SIGTERM, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2];
 
 type Reader = MessageReader<ReadHalf<UnixStream>>;
@@ -140,7 +138,7 @@ impl<'a> Session<'a> {
 
         let request = match &self.target {
             Target::Boot { .. } => Message::Start(window_size()),
-            Target::Running => Message::Attach(NO_REPLAY),
+            Target::Running => Message::Attach,
             Target::Exec(process) => Message::Exec(window_size(), process.clone()),
         };
 
