@@ -148,6 +148,8 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Registry], Package("/usr/lib/python3/dist-packages/statsd/__init__.py", "python3-statsd")),
     (&[Registry], Package("/usr/lib/python3/dist-packages/ntplib.py", "python3-ntplib")),
     (&[Registry], Package("umoci", "umoci")),
+    (&[Registry], Package("buildah", "buildah")),
+    (&[Images], Package("podman", "podman")),
     (&[Arm64, Images, Kvm, Systemd], Package("mmdebstrap", "mmdebstrap")),
     (&[Kvm], Package("ssh", "openssh-client")),
     (&[Arm64], Package(Arch::Aarch64.qemu(), "qemu-system-arm")),
