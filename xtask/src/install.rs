@@ -1,6 +1,7 @@
 //! `cargo xtask install`: installs `nova` with everything that it runs, in the common [`layout`].
 
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
@@ -8,11 +9,13 @@ use anyhow::{Context, ensure};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{AccessFlags, access, geteuid};
 
-use crate::layout::Contents;
+use crate::layout::{Contents, Engines};
 use crate::tools::ToolSet;
 use crate::{apparmor, layout, paths, report, setup, sudo};
 
 const TOOL_SETS: [ToolSet; 2] = [ToolSet::Microvm, ToolSet::Nova];
+/// Occurs in a supervisor only if it links Wasmtime, as its tests check. Panic locations keep it after stripping.
+const WASMTIME_MARKER: &[u8] = b"wasmtime";
 
 /// Arguments of `cargo xtask install`.
 #[derive(clap::Args)]
@@ -23,12 +26,17 @@ pub(crate) struct Args {
     /// Install unoptimized programs, which build faster
     #[arg(long)]
     debug: bool,
-    /// Add everything for your own node agent, and the opa-wasm engine
+    /// Add everything for your own node agent
     ///
     /// That is nova-conform, nova-cni, the protos, schemas, OVS and Kata files, alerts, the dashboard and an example.
     /// An installation that has them keeps them when it is upgraded.
     #[arg(long)]
     platform: bool,
+    /// Add the opa-wasm policy engine, which takes longer to build
+    ///
+    /// An installation that has it keeps it when it is upgraded.
+    #[arg(long)]
+    wasm: bool,
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
@@ -62,8 +70,13 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     // An upgrade must not leave old tools behind, or take the Wasm engine from a node that uses it.
     let is_platform = args.platform || lib.join("nova-conform").exists();
     let contents = if is_platform { Contents::Platform } else { Contents::Basic };
+    let engines = if args.wasm { Engines::RegoAndWasm } else { installed_engines(&lib)? };
 
-    layout::build(contents, profile)?;
+    if engines == Engines::RegoAndWasm && !args.wasm {
+        eprintln!("keeping the installed opa-wasm engine");
+    }
+
+    layout::build(contents, engines, profile)?;
     let programs = layout::programs(contents, profile)?;
     let is_upgrade = lib.join("nova").exists();
 
@@ -94,6 +107,20 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
+/// Returns the engines of an installation, or the default if there is none.
+///
+/// It inspects the supervisor itself, which may have come from the tarball or from a build with other options.
+fn installed_engines(lib: &Path) -> anyhow::Result<Engines> {
+    let path = lib.join("nova-supervisor");
+    let program = match fs::read(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Engines::Rego),
+        result => result.with_context(|| format!("failed to read {}", path.display()))?,
+    };
+
+    let has_wasm = memchr::memmem::find(&program, WASMTIME_MARKER).is_some();
+    Ok(if has_wasm { Engines::RegoAndWasm } else { Engines::Rego })
+}
+
 fn require_writable(dir: &Path) -> anyhow::Result<()> {
     let is_writable = fs::create_dir_all(dir).is_ok() && access(dir, AccessFlags::W_OK).is_ok();
     ensure!(is_writable, "cannot write to {}: pass another --prefix", dir.display());
@@ -119,4 +146,23 @@ fn install_with_sudo(contents: Contents, programs: &[PathBuf], prefix: &Path) ->
     let mut unpack = sudo::command("tar");
     unpack.args(["--extract", "--no-overwrite-dir", "--keep-directory-symlink", "--file"]).arg(archive.path());
     report::quiet(unpack.arg("--directory").arg(prefix)).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_installed_engines() -> anyhow::Result<()> {
+        let lib = tempfile::tempdir()?;
+        assert_eq!(installed_engines(lib.path())?, Engines::Rego);
+
+        fs::write(lib.path().join("nova-conform"), "")?;
+        fs::write(lib.path().join("nova-supervisor"), "\0opa-wasm\0")?;
+        assert_eq!(installed_engines(lib.path())?, Engines::Rego);
+
+        fs::write(lib.path().join("nova-supervisor"), "\0wasmtime-48/src/engine.rs\0")?;
+        assert_eq!(installed_engines(lib.path())?, Engines::RegoAndWasm);
+        Ok(())
+    }
 }

@@ -103,8 +103,17 @@ const MODULE_PREFIXES: [&str; 8] = [
 pub(crate) enum Contents {
     /// `nova`, and a node under `nova-agent`.
     Basic,
-    /// Also the tools and files for a platform's own node agent, and the opa-wasm engine. Releases have these.
+    /// Also the tools and files for a platform's own node agent. Releases have these.
     Platform,
+}
+
+/// The policy engines in the programs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Engines {
+    /// Only regorus.
+    Rego,
+    /// Also opa-wasm, for which Wasmtime must be built. Releases have both.
+    RegoAndWasm,
 }
 
 impl Contents {
@@ -134,11 +143,11 @@ impl Contents {
 }
 
 /// Builds nova's own programs.
-pub(crate) fn build(contents: Contents, profile: &str) -> anyhow::Result<()> {
+pub(crate) fn build(contents: Contents, engines: Engines, profile: &str) -> anyhow::Result<()> {
     let mut cargo = paths::cargo();
     cargo.args(["build", "--locked", "--profile", profile]);
     cargo.args(contents.packages().into_iter().flat_map(|package| ["-p", package]));
-    if contents == Contents::Platform {
+    if engines == Engines::RegoAndWasm {
         cargo.arg(WASM);
     }
     if profile == INSTALL_PROFILE {

@@ -20,7 +20,7 @@ use sha2::{Digest, Sha256};
 use self::pgo::OptimizedSupervisors;
 use self::third_party::Inventory;
 use crate::arch::Arch;
-use crate::layout::Contents;
+use crate::layout::{Contents, Engines};
 use crate::lint::{self, Verdict};
 use crate::tools::ToolSet;
 use crate::tools::pinned::HELM;
@@ -131,7 +131,7 @@ pub(crate) fn package(profile: &str, programs: &Programs, output: &Path) -> anyh
     for name in images::names() {
         fs::rename(output.join(format!("{name}.tar")), output.join(image_archive(name, Arch::HOST)))?;
     }
-    programs.prepare(profile, |profile| layout::build(Contents::Platform, profile))?;
+    programs.prepare(profile, |profile| layout::build(Contents::Platform, Engines::RegoAndWasm, profile))?;
 
     let programs =
         report::step("stripping the programs", || strip(&layout::programs(Contents::Platform, profile)?, &work))?;

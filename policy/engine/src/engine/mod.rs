@@ -135,8 +135,8 @@ pub enum LoadError {
     MissingSiteModules(usize),
     /// The bundle selects the Wasm engine, which this build does not include.
     #[error(
-        "the bundle needs the opa-wasm engine, which this program lacks; rebuild the program with \
-         `--features wasm`, or the bundle with `--engine rego`"
+        "the bundle needs the opa-wasm engine, which this program lacks; install the package or run \
+         `cargo xtask install --wasm`, or rebuild the bundle with `--engine rego`"
     )]
     WasmUnsupported,
     /// The test vectors are malformed or too numerous.

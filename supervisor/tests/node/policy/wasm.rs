@@ -64,6 +64,13 @@ fn rejects_wasm_bundle_without_engine() {
     let node = start_production_node("allow_no_landlock = true");
     let status = offer_wasm_bundle(&node, 2, &RULES.replace("/v1/orders", "/v2/orders"));
     assert_eq!(status["last_error"]["reason"], "wasm_unsupported", "{status}");
-    assert!(status["last_error"]["message"].as_str().unwrap().contains("--features wasm"), "{status}");
+    assert!(status["last_error"]["message"].as_str().unwrap().contains("install --wasm"), "{status}");
     assert_decision(&node, "/v1/orders/1", 200, "regorus");
+}
+
+/// `cargo xtask install` relies on this to keep the engine in an upgrade.
+#[test]
+fn program_names_wasmtime_only_with_engine() {
+    let program = std::fs::read(env!("CARGO_BIN_EXE_nova-supervisor")).unwrap();
+    assert_eq!(memchr::memmem::find(&program, b"wasmtime").is_some(), cfg!(feature = "wasm"));
 }
