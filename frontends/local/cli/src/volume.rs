@@ -2,6 +2,7 @@
 
 use anyhow::ensure;
 use nova_local::home::Home;
+use nova_local::records;
 use nova_local::volume::{Volume, is_anonymous, list};
 use nova_local_api::{CreateVolume, RemoveVolume};
 
@@ -63,6 +64,8 @@ pub(crate) fn run(home: &Home, command: &VolumeCommand) -> anyhow::Result<()> {
 }
 
 fn prune(home: &Home, yes: bool) -> anyhow::Result<()> {
+    records::check_intact(home)?;
+
     let mut unused = list(home)?;
     unused.retain(|volume| is_anonymous(&volume.name) && volume.used_by.is_empty());
 

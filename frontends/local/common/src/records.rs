@@ -89,6 +89,14 @@ pub fn with_storage(home: &Home) -> Result<Vec<Workload>, StateError> {
     Ok(all(home)?.into_iter().filter(has_storage).collect())
 }
 
+/// Fails if a record is damaged. Its image and volumes may then seem unused.
+pub fn check_intact(home: &Home) -> Result<(), StateError> {
+    match list(home)?.into_iter().find_map(|workload| workload.damage) {
+        Some(damage) => Err(StateError::DamagedRecord { damage }),
+        None => Ok(()),
+    }
+}
+
 /// Returns the records that are not being removed, oldest first.
 pub fn list(home: &Home) -> Result<Vec<Workload>, StateError> {
     Ok(all(home)?.into_iter().filter(|workload| !workload.is_removed).collect())

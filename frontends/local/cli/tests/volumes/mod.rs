@@ -2,10 +2,13 @@
 
 mod shared;
 
+use std::fs;
+
 use nova_testkit::oci::{Layer, busybox};
 use serde_json::json;
 
 use crate::common::Host;
+use crate::images::Cache;
 
 /// Writes an image whose `VOLUME /data` holds a file.
 fn image(host: &Host) -> String {
@@ -40,6 +43,25 @@ fn removes_volumes_as_docker_does() {
 
     host.nova("volume prune --yes");
     assert_eq!(count(&host), 2);
+}
+
+#[test]
+fn damaged_record_prevents_pruning() {
+    let cache = Cache::new();
+    cache.nova("volume ls");
+
+    let volume = cache.path("home/volumes/anonymous-0123456789ab-0");
+    let record = cache.path("home/workloads/0123456789ab.json");
+    fs::create_dir_all(&volume).unwrap();
+    fs::write(&record, "half").unwrap();
+
+    cache.assert_error("volume prune --yes", "is damaged");
+    cache.assert_error("rmi --dangling", "is damaged");
+    assert!(volume.exists());
+
+    fs::remove_file(record).unwrap();
+    cache.nova("volume prune --yes");
+    assert!(!volume.exists());
 }
 
 #[test]

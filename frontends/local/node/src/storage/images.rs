@@ -65,6 +65,8 @@ pub(super) fn prune(home: &Home, call: PruneImages) -> Result<Vec<ImageDigest>, 
 }
 
 fn find_dangling(home: &Home) -> Result<Vec<ImageDigest>, ImageError> {
+    records::check_intact(home)?;
+
     let workloads = records::with_storage(home)?;
     let mut images = home.images().ids()?;
     let names = home.images().names()?;
