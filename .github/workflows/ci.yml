@@ -17,7 +17,6 @@ concurrency:
 env:
   # Pinned because clippy runs with warnings denied. Keep in step with `rust-version`.
   RUSTUP_TOOLCHAIN: "1.95"
-  CARGO_INCREMENTAL: "0"
 
 jobs:
   check:

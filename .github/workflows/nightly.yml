@@ -12,7 +12,6 @@ permissions:
 
 env:
   RUSTUP_TOOLCHAIN: "1.95"
-  CARGO_INCREMENTAL: "0"
 
 jobs:
   group:

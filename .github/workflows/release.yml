@@ -9,9 +9,6 @@ on:
 permissions:
   contents: read
 
-env:
-  CARGO_INCREMENTAL: "0"
-
 jobs:
   build:
     name: Build for ${{ matrix.arch }}
