@@ -124,11 +124,6 @@ impl Permit {
         self.outcome.decision.would_deny
     }
 
-    /// Returns whether the rule has a credential of any kind.
-    pub(crate) fn has_credentials(&self) -> bool {
-        self.credentials.is_some()
-    }
-
     /// Returns the stored values to inject, in the rule's order.
     pub fn credentials(&self) -> &[GrantedCredential] {
         self.credentials.as_deref().map_or(&[], |credentials| &credentials.stored)

@@ -5,20 +5,18 @@ use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use futures_util::future::poll_immediate;
+use futures_util::FutureExt;
 use h2::SendStream;
 use h2::client::SendRequest;
 use http::{HeaderMap, Request, Response, StatusCode};
 use hyper::body::Body;
 use nova_framing::OpenedStreams;
-use tracing::Instrument;
 
 use crate::cause::log_cause;
-use crate::conn::body::{H2ResponseBody, RequestBody, UploadTask, UpstreamBody};
-use crate::limits::memory;
+use crate::conn::body::{H2ResponseBody, RequestBody, UpstreamBody};
 
 /// Number of body frames that are queued without waiting for send capacity, which h2 assigns only once it has written
-/// the head. A unary call, which is one message and possibly an empty last frame, then needs one write and no task.
+/// the head. A unary call, which is one message and possibly an empty last frame, then needs one write.
 const EAGER_FRAMES: usize = 2;
 
 /// A callback that receives interim (1xx) responses in order.
@@ -29,7 +27,7 @@ impl<F: Fn(StatusCode, &HeaderMap) + Clone + Send + Sync + 'static> InterimHandl
 /// An error from sending an HTTP/2 request.
 pub(super) enum Http2SendError {
     /// The connection accepts no more requests. This one was not sent.
-    Unsent(Box<Request<RequestBody>>),
+    Unsent,
     /// The stream or its connection failed.
     Failed(h2::Error),
     /// The upstream sent a 101, which HTTP/2 does not allow.
@@ -37,7 +35,7 @@ pub(super) enum Http2SendError {
 }
 
 /// Sends a request and waits for the response head, passing interim responses to `on_interim`. Dropping the future
-/// resets the stream.
+/// resets the stream. Any unsent rest of the request is returned in the response's body.
 pub(super) async fn send_request(
     sender: SendRequest<Bytes>,
     streams: OpenedStreams,
@@ -45,7 +43,7 @@ pub(super) async fn send_request(
     on_interim: &impl InterimHandler,
 ) -> Result<Response<UpstreamBody>, Http2SendError> {
     let ready = sender.ready().await.inspect_err(|error| log_cause!(error, "upstream HTTP/2 connection has closed"));
-    let Ok(mut sender) = ready else { return Err(Http2SendError::Unsent(request)) };
+    let Ok(mut sender) = ready else { return Err(Http2SendError::Unsent) };
     let (mut response, sending) = {
         let (mut head, body) = request.into_parts();
         head.extensions.clear();
@@ -56,12 +54,13 @@ pub(super) async fn send_request(
     };
 
     drop(sender);
-    let upload = match sending {
-        Some((body, stream)) => start_upload(body, stream).await,
-        None => UploadTask::done(),
-    };
+
+    // The body is sent concurrently, since the response may arrive before it ends.
+    let mut upload = sending.map(|(body, stream)| send_body(body, stream).boxed_local());
 
     let response = poll_fn(|cx| {
+        upload.take_if(|upload| upload.as_mut().poll(cx).is_ready());
+
         while let Poll::Ready(Some(Ok(interim))) = response.poll_informational(cx) {
             if interim.status() == StatusCode::SWITCHING_PROTOCOLS {
                 return Poll::Ready(Err(Http2SendError::UnexpectedUpgrade));
@@ -74,16 +73,6 @@ pub(super) async fn send_request(
     let (head, stream) = response.await?.into_parts();
     let body = H2ResponseBody::new(stream, &head.headers, upload, streams);
     Ok(Response::from_parts(head, UpstreamBody::Http2(body)))
-}
-
-/// Starts sending the body concurrently, since the response may arrive before it ends. Most bodies complete immediately
-/// and need no task.
-async fn start_upload(body: RequestBody, stream: SendStream<Bytes>) -> UploadTask {
-    let mut sending = Box::pin(send_body(body, stream));
-    match poll_immediate(sending.as_mut()).await {
-        Some(()) => UploadTask::done(),
-        None => UploadTask::running(tokio::task::spawn_local(memory::with_current_account(sending.in_current_span()))),
-    }
 }
 
 async fn send_body(body: RequestBody, mut stream: SendStream<Bytes>) {

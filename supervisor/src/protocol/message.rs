@@ -2,8 +2,11 @@
 //!
 //! hyper and h2 use the types of the `http` crate. The direct HTTP/1.1 path uses those of [`nova_framing::direct`].
 
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version, request, response};
+use std::borrow::Cow;
+
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, Version, request, response};
 use hyper::ext::ReasonPhrase;
+use nova_alloc::with_wipe_on_free;
 use nova_framing::direct::{Fields, RequestHead, ResponseHead};
 
 /// Reason phrase for unknown status codes received over HTTP/2, for which hyper would write a placeholder.
@@ -43,6 +46,8 @@ pub trait Headers {
 }
 
 /// A request head.
+///
+/// No method reveals which path the head belongs to, so a check cannot apply to only one of them.
 pub trait RequestParts {
     type Headers: Headers;
 
@@ -52,15 +57,18 @@ pub trait RequestParts {
     fn version(&self) -> Version;
     fn headers(&self) -> &Self::Headers;
     fn headers_mut(&mut self) -> &mut Self::Headers;
+    /// Prepares the request line for an HTTP/1.1 server.
+    fn set_http11(&mut self);
 
-    /// Returns the head for the features that only hyper's path has, or `None` on the direct path.
-    fn as_hyper(&self) -> Option<&request::Parts>;
-    fn as_hyper_mut(&mut self) -> Option<&mut request::Parts>;
-    fn into_hyper(self) -> Option<request::Parts>;
+    /// Returns the head in the types of the `http` crate. On the direct path this is a copy, so few requests should
+    /// need it.
+    fn to_parts(&self) -> Cow<'_, request::Parts>;
+    /// Applies `edit` to the target and the headers. Like [`Self::to_parts`], it may copy them.
+    fn edit_parts<T>(&mut self, edit: impl FnOnce(&mut request::Parts) -> T) -> T;
 }
 
 /// A response head.
-pub(crate) trait ResponseParts {
+pub(crate) trait ResponseParts: From<response::Parts> {
     type Headers: Headers;
 
     fn status(&self) -> StatusCode;
@@ -69,8 +77,6 @@ pub(crate) trait ResponseParts {
     fn headers(&self) -> &Self::Headers;
     fn headers_mut(&mut self) -> &mut Self::Headers;
 
-    /// Returns the headers if they arrived over HTTP/2, and so have not passed the validator.
-    fn unvalidated_headers(&self) -> Option<&HeaderMap>;
     /// Prepares the status line for an HTTP/1.1 client.
     fn set_http11(&mut self);
 }
@@ -163,16 +169,16 @@ impl RequestParts for request::Parts {
         &mut self.headers
     }
 
-    fn as_hyper(&self) -> Option<&request::Parts> {
-        Some(self)
+    fn set_http11(&mut self) {
+        self.version = Version::HTTP_11;
     }
 
-    fn as_hyper_mut(&mut self) -> Option<&mut request::Parts> {
-        Some(self)
+    fn to_parts(&self) -> Cow<'_, Self> {
+        Cow::Borrowed(self)
     }
 
-    fn into_hyper(self) -> Option<request::Parts> {
-        Some(self)
+    fn edit_parts<T>(&mut self, edit: impl FnOnce(&mut Self) -> T) -> T {
+        edit(self)
     }
 }
 
@@ -203,16 +209,27 @@ impl RequestParts for RequestHead {
         &mut self.fields
     }
 
-    fn as_hyper(&self) -> Option<&request::Parts> {
-        None
+    /// This head has no other version.
+    fn set_http11(&mut self) {}
+
+    fn to_parts(&self) -> Cow<'_, request::Parts> {
+        let (mut parts, ()) = Request::new(()).into_parts();
+        parts.method = self.method.clone();
+        parts.uri = self.uri.clone();
+
+        // The fields may hold an injected secret.
+        parts.headers = with_wipe_on_free(|| self.fields.to_map());
+        Cow::Owned(parts)
     }
 
-    fn as_hyper_mut(&mut self) -> Option<&mut request::Parts> {
-        None
-    }
+    fn edit_parts<T>(&mut self, edit: impl FnOnce(&mut request::Parts) -> T) -> T {
+        let mut parts = self.to_parts().into_owned();
+        let output = edit(&mut parts);
 
-    fn into_hyper(self) -> Option<request::Parts> {
-        None
+        // The edit may have injected a secret.
+        self.fields = with_wipe_on_free(|| self.fields.with_values(&parts.headers));
+        self.uri = parts.uri;
+        output
     }
 }
 
@@ -233,10 +250,6 @@ impl ResponseParts for response::Parts {
 
     fn headers_mut(&mut self) -> &mut HeaderMap {
         &mut self.headers
-    }
-
-    fn unvalidated_headers(&self) -> Option<&HeaderMap> {
-        (self.version == Version::HTTP_2).then_some(&self.headers)
     }
 
     fn set_http11(&mut self) {
@@ -264,10 +277,6 @@ impl ResponseParts for ResponseHead {
 
     fn headers_mut(&mut self) -> &mut Fields {
         self.fields_mut()
-    }
-
-    fn unvalidated_headers(&self) -> Option<&HeaderMap> {
-        None
     }
 
     /// This head has no other version.

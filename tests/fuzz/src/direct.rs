@@ -51,7 +51,6 @@ async fn read_requests(input: &[u8], piece_len: usize) -> Vec<Message> {
     let mut connection = connect(ValidatedIo::server, input, piece_len);
 
     while let Ok(NextRequest::Head(head)) = poll_fn(|cx| connection.poll_request(cx)).await {
-        connection.accept_request();
         messages.push(read_body(&mut connection, &head.fields).await);
 
         let (response, ()) = http::Response::new(()).into_parts();

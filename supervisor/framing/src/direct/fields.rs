@@ -18,6 +18,8 @@ pub struct Fields {
     spans: Vec<FieldSpan>,
     /// The [`length_bit`] of every name. Most lookups are for absent fields, and this spares them the search.
     name_lengths: u64,
+    /// The positions in `bytes` of the values that HPACK must never index (RFC 7541, section 7.1.3).
+    sensitive: Vec<Range<usize>>,
 }
 
 impl Fields {
@@ -26,7 +28,7 @@ impl Fields {
         bytes.extend_from_slice(section);
 
         let name_lengths = spans.iter().fold(0, |bits, span| bits | length_bit(span.name.len()));
-        Self { bytes, spans, name_lengths }
+        Self { bytes, spans, name_lengths, sensitive: Vec::new() }
     }
 
     /// Returns the names and the trimmed values.
@@ -56,7 +58,7 @@ impl Fields {
     /// written in Title-Case, which some servers require.
     pub fn insert(&mut self, name: &HeaderName, value: &HeaderValue) {
         let name = name.as_str();
-        let value = self.store(value.as_bytes());
+        let value = self.store_value(value);
 
         if let Some(first) = self.find(name, 0) {
             self.spans[first].value = value;
@@ -83,8 +85,33 @@ impl Fields {
 
     /// Converts the fields to a map. Omits a field that a map cannot hold, which is one with a name of 64 KiB or more.
     pub fn to_map(&self) -> HeaderMap {
-        let convert = |(name, value)| HeaderName::from_bytes(name).ok().zip(HeaderValue::from_bytes(value).ok());
-        self.iter().filter_map(convert).collect()
+        let mut map = HeaderMap::with_capacity(self.spans.len());
+
+        for span in &self.spans {
+            let Ok(name) = HeaderName::from_bytes(self.text(&span.name)) else { continue };
+            let Ok(mut value) = HeaderValue::from_bytes(self.text(&span.value)) else { continue };
+
+            value.set_sensitive(self.sensitive.contains(&span.value));
+            map.append(name, value);
+        }
+
+        map
+    }
+
+    /// Returns the fields of `map`, with the case that their names have in `self`. A new name is written in Title-Case.
+    #[must_use]
+    pub fn with_values(&self, map: &HeaderMap) -> Self {
+        let mut fields = Self::from(map);
+
+        for FieldSpan { name, .. } in &fields.spans {
+            let name = &mut fields.bytes[name.clone()];
+            match self.iter().find(|(original, _)| original.eq_ignore_ascii_case(name)) {
+                Some((original, _)) => name.copy_from_slice(original),
+                None => to_title_case(name),
+            }
+        }
+
+        fields
     }
 
     /// Returns whether `Connection` lists `option`.
@@ -112,6 +139,14 @@ impl Fields {
         let start = self.bytes.len();
         self.bytes.extend_from_slice(text);
         start..self.bytes.len()
+    }
+
+    fn store_value(&mut self, value: &HeaderValue) -> Range<usize> {
+        let range = self.store(value.as_bytes());
+        if value.is_sensitive() {
+            self.sensitive.push(range.clone());
+        }
+        range
     }
 
     fn push(&mut self, span: FieldSpan) {
@@ -145,7 +180,7 @@ impl From<&HeaderMap> for Fields {
         let mut fields = Self::default();
         for (name, value) in map {
             let name = fields.store(name.as_str().as_bytes());
-            let value = fields.store(value.as_bytes());
+            let value = fields.store_value(value);
             fields.push(FieldSpan { name, value });
         }
 

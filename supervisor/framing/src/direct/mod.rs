@@ -3,8 +3,8 @@
 //! A [`Connection`] has no parser. It cuts the validated input at the positions that the validator has indexed. A head
 //! is written from its parsed parts, a body is framed again, and the validator checks that output as it does hyper's.
 //!
-//! Upgrades, CONNECT, `Expect`, trailers, HTTP/1.0 requests and targets that need escaping are left to hyper. A request
-//! is not consumed until it is accepted, so hyper can take over the stream before any of them.
+//! Upgrades, CONNECT, `Expect`, trailers, HTTP/1.0 requests and targets that need escaping are left to hyper. Such a
+//! request is not consumed, so hyper can take over the stream before it.
 
 mod fields;
 mod message;

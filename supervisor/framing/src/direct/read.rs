@@ -18,9 +18,8 @@ const MAX_BUFFER_LEN: usize = 64 * 1024;
 /// The result of [`Connection::poll_request`].
 #[derive(Debug)]
 pub enum NextRequest {
-    /// Continue with [`Connection::accept_request`], or leave the request to hyper with [`Connection::into_io`].
     Head(RequestHead),
-    /// The request needs hyper.
+    /// The request needs hyper, and is left unread for [`Connection::into_io`].
     Unsupported,
     /// The client has closed the connection, or the validator has rejected its input and responded.
     Closed,
@@ -40,8 +39,8 @@ pub(super) struct Input {
     pub(super) buffer: BytesMut,
     /// The size of the next buffer, if it is above [`MIN_BUFFER_LEN`].
     buffer_len: usize,
-    /// Length of the head that was returned but is still at the start of `buffer`.
-    unaccepted_len: usize,
+    /// Whether an unsupported request is at the start of `buffer`.
+    is_stopped: bool,
     position: Position,
 }
 
@@ -65,19 +64,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// Fails if the stream does.
     pub fn poll_request(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<NextRequest>> {
         let Some(indexed) = ready!(self.poll_head(cx))? else { return Poll::Ready(Ok(NextRequest::Closed)) };
-        self.input.unaccepted_len = indexed.section.len;
+        let len = indexed.section.len;
 
         let Some(head) = RequestHead::from_index(indexed, &self.input.buffer) else {
+            self.input.is_stopped = true;
+            self.input.position = Position::Head;
             return Poll::Ready(Ok(NextRequest::Unsupported));
         };
+        self.input.buffer.advance(len);
 
         self.is_persistent &= !head.fields.has_connection_option("close");
         Poll::Ready(Ok(NextRequest::Head(head)))
-    }
-
-    /// Consumes the head that [`Self::poll_request`] has returned.
-    pub fn accept_request(&mut self) {
-        self.input.buffer.advance(std::mem::take(&mut self.input.unaccepted_len));
     }
 
     /// Polls for the next response, which may be an interim one.
@@ -170,7 +167,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Polls until a head is at the start of the buffer. Returns `None` at the end of the stream.
     fn poll_head(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Option<IndexedHead>>> {
-        if self.is_reading_body() || self.input.unaccepted_len > 0 {
+        if self.is_reading_body() || self.input.is_stopped {
             return Poll::Ready(Err(io::Error::other("the previous message has not been read")));
         }
 
@@ -192,7 +189,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     }
 
     fn next_buffered_part(&mut self) -> Option<BodyPart> {
-        self.accept_request();
         self.input.next_part(self.io.inbound_mut().index_mut()?)
     }
 

@@ -14,8 +14,8 @@ pub(crate) use self::error::{BodyError, is_out_of_memory};
 pub(crate) use self::replay::BodyRecorder;
 pub(crate) use self::request::{BufferBodyError, InboundBody, RequestBody, RequestBodyMeter};
 pub(crate) use self::response::{ForwardedBody, InFlight, ResponseBody, ReturnToPool, is_bodiless};
-pub(crate) use self::upload::DirectUpload;
-pub(crate) use self::upstream::{H2ResponseBody, UploadTask, UpstreamBody};
+pub(crate) use self::upload::{DirectUpload, Upload};
+pub(crate) use self::upstream::{H2ResponseBody, UpstreamBody};
 pub(crate) use super::limits::BodyRules;
 
 /// Returns the `content-length` of an HTTP/2 header section, if present.

@@ -14,7 +14,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use nova_audit::{DetailCode, Reason};
 use nova_framing::{InsertQueue, MessageLimits, check_trailers};
 
-use super::{BodyError, DirectUpload, RequestBodyMeter, UpstreamBody, is_out_of_memory};
+use super::{BodyError, RequestBodyMeter, Upload, UpstreamBody, is_out_of_memory};
 use crate::audit::SentRecord;
 use crate::cause::log_cause;
 use crate::conn::interim::InterimResponses;
@@ -123,6 +123,8 @@ pub(crate) struct ForwardedBody {
     paced: PacedBody,
     /// Whether the body length is hidden from hyper.
     hide_length: bool,
+    /// Whether the client would not receive trailers, so that the body ends with its declared length.
+    omits_trailers: bool,
     /// Scans for the request's secret, which must not reach the client.
     scanner: Option<EchoScanner>,
     /// Trailers that arrived while the scanner was withholding data.
@@ -157,6 +159,7 @@ impl ForwardedBody {
             in_flight,
             paced,
             hide_length: false,
+            omits_trailers: false,
             scanner: secret.map(EchoScanner::new),
             trailers: None,
             trailer_sink: None,
@@ -338,10 +341,16 @@ impl Drop for ForwardedBody {
 
 impl ResponseBody {
     /// Takes the request of a direct exchange, if that is still being sent. The caller must continue it.
-    pub(crate) fn take_upload(&mut self) -> Option<DirectUpload> {
+    pub(crate) fn take_upload(&mut self) -> Option<Upload> {
         let Self::Forwarded(forwarded) = self else { return None };
-        let Some(UpstreamBody::Direct(_, upload)) = &mut forwarded.inner else { return None };
-        upload.take()
+        forwarded.inner.as_mut()?.take_upload()
+    }
+
+    /// Makes the body end with its declared length, without waiting for the end of an HTTP/2 stream.
+    pub(crate) fn omit_trailers(&mut self) {
+        if let Self::Forwarded(forwarded) = self {
+            forwarded.omits_trailers = true;
+        }
     }
 
     /// Sends the trailers through `inserts`, because hyper writes only those declared in the `Trailer` header.
@@ -420,7 +429,9 @@ impl Body for ResponseBody {
             Self::Text(text) => text.is_end_stream(),
             // hyper drops `content-length` if the body has already ended. A bodiless response must keep it, and its
             // body is never polled.
-            Self::Forwarded(forwarded) => !forwarded.is_bodiless && forwarded.is_finished(),
+            Self::Forwarded(forwarded) if forwarded.is_bodiless || forwarded.deferred_error.is_some() => false,
+            Self::Forwarded(forwarded) if forwarded.omits_trailers => forwarded.is_complete(),
+            Self::Forwarded(forwarded) => forwarded.is_finished(),
         }
     }
 

@@ -1,16 +1,43 @@
-//! Sends a request on the direct path.
+//! Request bodies that are still being sent when the response begins.
 
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
+
+use futures_util::future::LocalBoxFuture;
 
 use super::RequestBody;
 use crate::cause::log_cause;
 use crate::conn::direct::DirectConnection;
 
-/// A request that is being written to an upstream. This can outlast the response, since servers may respond first.
+/// The upload of a request on the direct path. It runs on the client connection's task, because a socket wakes only one
+/// reader.
+pub(crate) enum Upload {
+    Http1(DirectUpload),
+    Http2(LocalBoxFuture<'static, ()>),
+}
+
+/// A request that is being written to an HTTP/1 upstream. This can outlast the response, since servers may respond first.
 pub(crate) struct DirectUpload {
     upstream: Rc<DirectConnection>,
     body: Option<RequestBody>,
+}
+
+impl Upload {
+    /// Continues the upload. Drop it once it is ready.
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        match self {
+            Self::Http1(upload) => upload.poll(cx),
+            Self::Http2(upload) => upload.as_mut().poll(cx),
+        }
+    }
+
+    /// Like [`Self::poll`], once the response is complete.
+    pub(crate) fn poll_after_response(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        match self {
+            Self::Http1(upload) => upload.poll_after_response(cx),
+            Self::Http2(_) => Poll::Ready(()),
+        }
+    }
 }
 
 impl DirectUpload {

@@ -5,14 +5,17 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use h2::RecvStream;
 use http::HeaderMap;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use nova_framing::OpenedStreams;
 use tokio::task::JoinHandle;
+use tracing::Instrument;
 
-use super::{BodyError, DirectUpload, content_length};
+use super::{BodyError, DirectUpload, Upload, content_length};
 use crate::conn::direct::DirectBody;
+use crate::limits::memory;
 
 /// How long a request body may keep uploading after the response has ended. Otherwise a server that never reads it
 /// would hold it open forever.
@@ -33,7 +36,9 @@ pub(crate) struct H2ResponseBody {
     is_complete: bool,
     /// Bytes remaining of the `content-length`, which h2 enforces.
     remaining: Option<u64>,
-    upload: UploadTask,
+    /// The unsent rest of the request, until it is taken or moves to `upload_task`.
+    upload: Option<LocalBoxFuture<'static, ()>>,
+    upload_task: UploadTask,
     /// Tracks whether the peer sent `END_STREAM`, which h2 forgets if a reset follows.
     streams: OpenedStreams,
 }
@@ -42,17 +47,10 @@ pub(crate) struct H2ResponseBody {
 ///
 /// It is aborted with the exchange, or after a grace period if the response was complete, because some servers respond
 /// first and keep reading.
-pub(crate) struct UploadTask(Option<JoinHandle<()>>);
+#[derive(Default)]
+struct UploadTask(Option<JoinHandle<()>>);
 
 impl UploadTask {
-    pub(crate) fn running(task: JoinHandle<()>) -> Self {
-        Self(Some(task))
-    }
-
-    pub(crate) fn done() -> Self {
-        Self(None)
-    }
-
     /// Lets the upload continue for `UPLOAD_LINGER_TIMEOUT`.
     fn linger(mut self) {
         let Some(task) = self.0.take().filter(|task| !task.is_finished()) else { return };
@@ -72,8 +70,15 @@ impl Drop for UploadTask {
 }
 
 impl H2ResponseBody {
-    pub(crate) fn new(stream: RecvStream, headers: &HeaderMap, upload: UploadTask, streams: OpenedStreams) -> Self {
-        Self { stream, data_done: false, is_complete: false, remaining: content_length(headers), upload, streams }
+    pub(crate) fn new(
+        stream: RecvStream,
+        headers: &HeaderMap,
+        upload: Option<LocalBoxFuture<'static, ()>>,
+        streams: OpenedStreams,
+    ) -> Self {
+        let remaining = content_length(headers);
+        let upload_task = UploadTask::default();
+        Self { stream, data_done: false, is_complete: false, remaining, upload, upload_task, streams }
     }
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
@@ -110,11 +115,31 @@ impl H2ResponseBody {
 
 impl Drop for H2ResponseBody {
     fn drop(&mut self) {
-        let upload = std::mem::replace(&mut self.upload, UploadTask::done());
+        let upload = std::mem::take(&mut self.upload_task);
         if self.is_complete || self.stream.is_end_stream() {
             upload.linger();
         }
         self.streams.forget(self.stream.stream_id().as_u32());
+    }
+}
+
+impl UpstreamBody {
+    /// Takes the unsent rest of the request, which the caller must continue.
+    pub(super) fn take_upload(&mut self) -> Option<Upload> {
+        match self {
+            Self::Http1(_) => None,
+            Self::Direct(_, upload) => upload.take().map(Upload::Http1),
+            Self::Http2(body) => body.upload.take().map(Upload::Http2),
+        }
+    }
+
+    /// Moves the unsent rest of an HTTP/2 request to a task, so that it continues while the response is not polled.
+    pub(crate) fn spawn_upload(&mut self) {
+        let Self::Http2(body) = self else { return };
+        let Some(upload) = body.upload.take() else { return };
+
+        let task = tokio::task::spawn_local(memory::with_current_account(upload.in_current_span()));
+        body.upload_task = UploadTask(Some(task));
     }
 }
 

@@ -40,7 +40,6 @@ async fn accept_request() -> (TcpStream, Rc<DirectConnection>) {
 
     let mut connection = Connection::new(io).ok().unwrap();
     poll_fn(|cx| connection.poll_request(cx)).await.unwrap();
-    connection.accept_request();
     (client, DirectConnection::to_client(connection))
 }
 

@@ -6,19 +6,21 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Context, Poll, ready};
 
-use http::Method;
+use http::{Method, Request};
 use hyper::body::Body;
 use nova_audit::Reason;
 use nova_framing::direct::{RequestHead, ResponseHead};
 
+use super::via_hyper::send_http2;
 use super::{Attempt, HttpUpstream, OutboundRequest, SendError, SendResult, UpstreamKind, UpstreamResponse};
 use crate::cause::log_cause;
 use crate::conn::body::{DirectUpload, RequestBody, UpstreamBody};
 use crate::conn::direct::{DirectBody, DirectConnection};
 use crate::dial::http2::InterimHandler;
+use crate::dial::multiplexed::Http2Connection;
 use crate::dial::retry_copy::RetryCopy;
 use crate::dial::version::BodyFraming;
-use crate::protocol::message::{Headers, Message};
+use crate::protocol::message::{Headers, Message, RequestParts};
 
 /// A request on the direct path.
 pub(crate) type DirectRequest = Box<Message<RequestHead, RequestBody>>;
@@ -40,6 +42,10 @@ impl OutboundRequest for DirectRequest {
         Box::new(message)
     }
 
+    fn into_message(self) -> Message<RequestHead, RequestBody> {
+        *self
+    }
+
     fn method(&self) -> &Method {
         &self.head.method
     }
@@ -58,8 +64,13 @@ impl OutboundRequest for DirectRequest {
         attempt: &Attempt<'_, impl InterimHandler>,
         copy: &mut Option<RetryCopy<RequestHead>>,
     ) -> SendResult<Self> {
-        // Only requests for HTTP/1.1 pools take this path.
-        let UpstreamKind::Http1 { connection, .. } = &mut upstream.kind else { return Err(SendError::Unsent(self)) };
+        let connection = match &mut upstream.kind {
+            UpstreamKind::Http1 { connection, .. } => connection,
+            // Boxed because its future is large.
+            UpstreamKind::Http2 { connection, .. } => {
+                return Box::pin(translate(self, connection, attempt, copy)).await;
+            }
+        };
         let Some(upstream) = connection.direct().await else { return Err(SendError::Unsent(self)) };
 
         BodyFraming::new(&self.head.method, &self.body).set_http1_headers(&mut self.head.fields);
@@ -87,6 +98,20 @@ impl OutboundRequest for DirectRequest {
             None => Err(SendError::Failed(Reason::UpstreamTimeout, None)),
         }
     }
+}
+
+/// Sends the request to an HTTP/2 server.
+async fn translate(
+    request: DirectRequest,
+    connection: &Http2Connection,
+    attempt: &Attempt<'_, impl InterimHandler>,
+    copy: &mut Option<RetryCopy<RequestHead>>,
+) -> SendResult<DirectRequest> {
+    let Message { head, mut body } = *request;
+    let parts = head.to_parts().into_owned();
+    *copy = Some(RetryCopy::new(head, &mut body));
+
+    send_http2(connection, Box::new(Request::from_parts(parts, body)), attempt, copy).await
 }
 
 impl PendingExchange {

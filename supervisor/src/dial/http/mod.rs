@@ -228,6 +228,7 @@ pub(crate) trait OutboundRequest: Sized {
     type ResponseHead: ResponseParts;
 
     fn from_message(message: Message<Self::Head, RequestBody>) -> Self;
+    fn into_message(self) -> Message<Self::Head, RequestBody>;
     fn method(&self) -> &Method;
     fn headers_mut(&mut self) -> &mut impl Headers;
     fn body(&self) -> &RequestBody;
@@ -250,6 +251,8 @@ type SendResult<R> = Result<UpstreamResponse<R>, SendError<R>>;
 pub(crate) struct Attempt<'a, I> {
     pub on_interim: &'a I,
     pub timeout: ResponseTimeout<'a>,
+    /// The limits for the response head.
+    pub limits: &'a MessageLimits,
     /// The connection came from a pool, so the upstream may already have closed it.
     pub was_idle: bool,
 }

@@ -51,7 +51,7 @@ async fn times_out_early_at_zero_stream_limit() {
         app.write_all(&SETTINGS).await.unwrap();
         let (meter, timer) = &Default::default();
         let timeout = ResponseTimeout { duration: Duration::from_hours(1), meter, timer };
-        let attempt = Attempt { on_interim: &ignore_interim, timeout, was_idle: false };
+        let attempt = Attempt { on_interim: &ignore_interim, timeout, limits: pool.limits(), was_idle: false };
         let sending = send(&mut first, grpc_request(), &attempt);
 
         let responding = async {

@@ -4,7 +4,7 @@ use std::pin::pin;
 
 use http::{Method, Request, request, response};
 use nova_audit::{DetailCode, Reason};
-use nova_framing::RejectReason;
+use nova_framing::{RejectReason, check_response};
 
 use super::{Attempt, HttpUpstream, OutboundRequest, SendError, SendResult, UpstreamKind, rejection_reason};
 use crate::cause::log_cause;
@@ -28,6 +28,11 @@ impl OutboundRequest for HyperRequest {
         Box::new(Request::from_parts(message.head, message.body))
     }
 
+    fn into_message(self) -> Message<Self::Head, RequestBody> {
+        let (head, body) = self.into_parts();
+        Message { head, body }
+    }
+
     fn method(&self) -> &Method {
         Request::method(self)
     }
@@ -41,14 +46,20 @@ impl OutboundRequest for HyperRequest {
     }
 
     async fn send_on(
-        self,
+        mut self,
         upstream: &mut HttpUpstream,
         attempt: &Attempt<'_, impl InterimHandler>,
         copy: &mut Option<RetryCopy<Self::Head>>,
     ) -> SendResult<Self> {
         match &mut upstream.kind {
             UpstreamKind::Http1 { connection, .. } => send_http1(connection, self, attempt, copy).await,
-            UpstreamKind::Http2 { connection, .. } => send_http2(connection, self, attempt, copy).await,
+            UpstreamKind::Http2 { connection, .. } => {
+                *copy = Some(RetryCopy::from_request(&mut self));
+                let mut response = send_http2::<Self>(connection, self, attempt, copy).await?;
+
+                response.body.spawn_upload();
+                Ok(response)
+            }
         }
     }
 }
@@ -84,15 +95,15 @@ async fn send_http1(
     }
 }
 
-async fn send_http2(
+/// Sends `request` on a stream of `connection`. `copy` must hold it, in the form in which it would be retried.
+pub(super) async fn send_http2<R: OutboundRequest>(
     connection: &Http2Connection,
     mut request: HyperRequest,
     attempt: &Attempt<'_, impl InterimHandler>,
-    copy: &mut Option<RetryCopy<request::Parts>>,
-) -> SendResult<HyperRequest> {
+    copy: &mut Option<RetryCopy<R::Head>>,
+) -> SendResult<R> {
     let timeout = &attempt.timeout;
     version::to_http2(&mut request, connection.scheme()).map_err(|reason| SendError::Failed(reason, None))?;
-    *copy = Some(RetryCopy::from_request(&mut request));
     let last_stream_id = connection.last_stream_id();
     let mut response = pin!(send_request(connection.sender(), connection.streams(), request, attempt.on_interim));
 
@@ -114,8 +125,15 @@ async fn send_http2(
     }
 
     match response {
-        Some(Ok(response)) => Ok(response.into()),
-        Some(Err(Http2SendError::Unsent(request))) => Err(SendError::Unsent(request)),
+        // The validator sees only HTTP/1.
+        Some(Ok(response)) => match check_response(response.headers(), attempt.limits) {
+            Ok(()) => Ok(response.into()),
+            Err(rejection) => Err(SendError::Failed(Reason::UpstreamMalformed, Some(rejection.detail()))),
+        },
+        Some(Err(Http2SendError::Unsent)) => match copy.take().and_then(RetryCopy::into_message) {
+            Some(request) => Err(SendError::Unsent(R::from_message(request))),
+            None => Err(SendError::Failed(Reason::UpstreamClosed, None)),
+        },
         Some(Err(Http2SendError::Failed(error))) => {
             log_cause!(&error, "upstream HTTP/2 request failed");
             if is_out_of_memory(&error) {

@@ -7,13 +7,14 @@ mod envelope;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use http::{HeaderMap, Method, header};
+use http::{Method, header};
 use nova_audit::DetailCode;
 use nova_engine::input::McpMessage;
 use nova_engine::method_guard::NormalizedName;
 use serde_json::{Value, json};
 
 use self::envelope::Envelope;
+use super::message::Headers;
 
 /// The only `Content-Type` of a forwarded message.
 pub(crate) const CONTENT_TYPE: &str = "application/json";
@@ -63,7 +64,7 @@ impl McpError {
 }
 
 /// Parses a complete request.
-pub fn parse(method: &Method, headers: &HeaderMap, body: &[u8]) -> Result<McpRequest, McpError> {
+pub fn parse(method: &Method, headers: &impl Headers, body: &[u8]) -> Result<McpRequest, McpError> {
     let request = match *method {
         Method::POST => {
             check_encoding(headers)?;
@@ -107,8 +108,8 @@ pub(crate) fn encode_error(id: &Value, code: i32, text: &str, decision_id: &str)
 }
 
 /// Express decodes a body in the declared charset, in which valid JSON can mean something else.
-fn check_encoding(headers: &HeaderMap) -> Result<(), McpError> {
-    let is_plain = headers.contains_key(header::CONTENT_TYPE)
+fn check_encoding(headers: &impl Headers) -> Result<(), McpError> {
+    let is_plain = headers.has(header::CONTENT_TYPE)
         && values(headers, "content-type").all(is_utf8_json)
         && values(headers, "content-encoding").all(|value| value.eq_ignore_ascii_case(b"identity"));
     if is_plain { Ok(()) } else { Err(McpError::Encoding) }
@@ -121,7 +122,7 @@ fn is_utf8_json(content_type: &[u8]) -> bool {
 }
 
 /// Gateways may act on these headers without reading the body.
-fn check_routing_headers(headers: &HeaderMap, message: &McpMessage) -> Result<(), McpError> {
+fn check_routing_headers(headers: &impl Headers, message: &McpMessage) -> Result<(), McpError> {
     let has_same_method = values(headers, "mcp-method").all(|value| value == message.method.as_bytes());
     let has_same_tool =
         message.tool.as_ref().is_none_or(|tool| values(headers, "mcp-name").all(|value| decodes_to(value, tool)));
@@ -137,9 +138,9 @@ fn decodes_to(value: &[u8], name: &str) -> bool {
 }
 
 /// Returns the values of a header in all spellings that CGI and WSGI merge.
-fn values<'h>(headers: &'h HeaderMap, wanted: &str) -> impl Iterator<Item = &'h [u8]> {
-    let fields = headers.iter().filter(move |(name, _)| *NormalizedName::new(name.as_str()) == *wanted);
-    fields.map(|(_, value)| value.as_bytes())
+fn values<'h>(headers: &'h impl Headers, wanted: &str) -> impl Iterator<Item = &'h [u8]> {
+    let is_wanted = move |name| *NormalizedName::new(&String::from_utf8_lossy(name).to_ascii_lowercase()) == *wanted;
+    headers.fields().filter(move |(name, _)| is_wanted(name)).map(|(_, value)| value)
 }
 
 #[cfg(test)]

@@ -10,7 +10,8 @@ fn call(params: &str) -> String {
 }
 
 fn post(fields: &[(&str, &str)], body: &str) -> Result<McpRequest, McpError> {
-    let headers = fields.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
+    let headers: http::HeaderMap =
+        fields.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
     parse(&Method::POST, &headers, body.as_bytes())
 }
 

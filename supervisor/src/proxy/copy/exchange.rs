@@ -16,7 +16,7 @@ use crate::conn::body::{ForwardedBody, InFlight, RequestBodyMeter, ResponseBody,
 use crate::conn::reply::{DECISION_ID, decision_id_header};
 use crate::credentials::Secret;
 use crate::dial::{
-    Attempt, ConnectionRequirements, HttpUpstream, HyperRequest, InterimHandler, OutboundRequest, Pool, PooledUpstream,
+    Attempt, ConnectionRequirements, HttpUpstream, InterimHandler, OutboundRequest, Pool, PooledUpstream,
     ResponseTimeout, Selection, SendError, SendMarker, UpstreamResponse, send,
 };
 use crate::endpoint::quota::UpstreamQuota;
@@ -29,7 +29,7 @@ use crate::protocol::message::{Headers, Message, ResponseParts};
 const MAX_ATTEMPTS: usize = 4;
 
 /// A permitted request, ready to be forwarded.
-pub(crate) struct ForwardRequest<R = HyperRequest> {
+pub(crate) struct ForwardRequest<R> {
     /// The request, rebuilt from parsed values with a canonical target and sanitized headers.
     pub request: R,
     pub meter: Rc<RequestBodyMeter>,
@@ -122,7 +122,7 @@ pub(crate) async fn forward<R: OutboundRequest>(
 
     let mut record = record.into_sent();
     let fail = |record, reason| Err(record_failure(AttemptRecord::Sent(record), reason, &meter, &in_flight));
-    if let Err(reason) = validate_response(&head, is_websocket, pool.limits(), secret.as_deref(), &mut record) {
+    if let Err(reason) = validate_response(&head, is_websocket, secret.as_deref(), &mut record) {
         return fail(record, reason);
     }
 
@@ -242,7 +242,7 @@ async fn send_with_retries<R: OutboundRequest>(
 
         let timeout =
             ResponseTimeout { duration: pending.in_flight.response_timeout(), meter, timer: &pending.in_flight.timer };
-        let attempt = Attempt { on_interim: &on_interim, timeout, was_idle };
+        let attempt = Attempt { on_interim: &on_interim, timeout, limits: pool.limits(), was_idle };
         let error = match send(&mut upstream, request, &attempt).await {
             Ok(response) => return Ok((response, upstream)),
             Err(error) => error,
@@ -308,7 +308,6 @@ fn with_detail(record: &mut Record, reason: Reason, detail: Option<DetailCode>) 
 fn validate_response(
     response: &impl ResponseParts,
     is_websocket: bool,
-    limits: &MessageLimits,
     secret: Option<&Secret>,
     record: &mut Entry,
 ) -> Result<(), Reason> {
@@ -317,13 +316,6 @@ fn validate_response(
         && !(is_websocket && is_websocket_upgrade(response.headers()))
     {
         record.set_detail(RejectReason::UnsolicitedUpgrade.detail());
-        return Err(Reason::UpstreamMalformed);
-    }
-
-    if let Some(headers) = response.unvalidated_headers()
-        && let Err(rejection) = check_response(headers, limits)
-    {
-        record.set_detail(rejection.detail());
         return Err(Reason::UpstreamMalformed);
     }
 

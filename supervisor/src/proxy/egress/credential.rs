@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use http::request::Parts;
-use http::{HeaderValue, Request, header};
+use http::{HeaderName, HeaderValue, header};
 use nova_audit::{DetailCode, Reason};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -17,7 +17,8 @@ use crate::audit::Record;
 use crate::authz::{GrantedToken, Permit};
 use crate::conn::body::{BufferBodyError, RequestBody};
 use crate::credentials::{BodyAction, GrantedCredential, Injection, InjectionError, Secret, find_in_head};
-use crate::protocol::message::RequestParts;
+use crate::dial::OutboundRequest;
+use crate::protocol::message::{Headers, Message, RequestParts};
 use crate::proxy::copy::ForwardRequest;
 
 const PLACEHOLDER_MESSAGE: &str = "the request has a secret's placeholder that is not replaced for this host, or not \
@@ -33,7 +34,7 @@ const PLAINTEXT_MESSAGE: &str =
 /// rule that the request has failed.
 pub(super) fn inject(
     permit: &Permit,
-    head: &mut Parts,
+    head: &mut impl RequestParts,
     body: RequestBody,
     refusal: Option<&Refusal>,
     record: &mut Record,
@@ -50,19 +51,29 @@ pub(super) fn inject(
         return Ok((body, BodyAction::Pass));
     };
 
+    let injected = head.edit_parts(|head| inject_stored(permit, injection, head, body, record));
+    injected.map_err(|error| reject(error, record))
+}
+
+fn inject_stored(
+    permit: &Permit,
+    injection: Injection<'_>,
+    head: &mut Parts,
+    body: RequestBody,
+    record: &mut Record,
+) -> Result<(RequestBody, BodyAction), InjectionError> {
     for granted in permit.credentials().iter().filter(|granted| granted.is_used_by(head)) {
         record.mark_injected(granted.credential.name());
     }
 
-    let injected = injection.apply(head).and_then(|body_action| match body_action {
+    match injection.apply(head)? {
         BodyAction::SignChunks => Ok((body.signed_by(injection.chunk_signer(head)?), BodyAction::Pass)),
         body_action => Ok((body, body_action)),
-    });
-    injected.map_err(|error| reject(error, record))
+    }
 }
 
 /// Fails if a request whose permit grants no credential has a placeholder.
-pub(super) fn require_no_placeholder(
+fn require_no_placeholder(
     permit: &Permit,
     head: &impl RequestParts,
     refusal: Option<&Refusal>,
@@ -73,13 +84,13 @@ pub(super) fn require_no_placeholder(
 }
 
 /// Injects the permit's token, or else buffers the body if necessary and substitutes its placeholders or signs it.
-pub(super) async fn complete_injection(
+pub(super) async fn complete_injection<R: OutboundRequest>(
     guest: &GuestConnection,
     permit: &Permit,
-    forward: ForwardRequest,
+    forward: ForwardRequest<R>,
     body_action: BodyAction,
     record: &mut Record,
-) -> Result<ForwardRequest, Reason> {
+) -> Result<ForwardRequest<R>, Reason> {
     if let Some(token) = permit.token() {
         return inject_token(guest, permit, token, forward, record).await;
     }
@@ -89,7 +100,7 @@ pub(super) async fn complete_injection(
         _ => return Ok(forward),
     };
 
-    let (mut head, body) = forward.request.into_parts();
+    let Message { mut head, body } = forward.request.into_message();
     let (bytes, buffer_permit) = buffer_body(guest, body, record).await?;
 
     // The policy may have changed while the body was being read.
@@ -104,35 +115,36 @@ pub(super) async fn complete_injection(
             if injection.is_used_by_body(&bytes) {
                 record.mark_injected(injection.credential.name());
             }
-            injection.substitute_body(&mut head, kind, bytes, guest.spec.limits.max_buffered_body_bytes)
+            let limit = guest.spec.limits.max_buffered_body_bytes;
+            head.edit_parts(|head| injection.substitute_body(head, kind, bytes, limit))
         }
-        _ => injection.sign(&mut head, &bytes).map(|()| bytes.into()),
+        _ => head.edit_parts(|head| injection.sign(head, &bytes)).map(|()| bytes.into()),
     };
 
     let bytes = bytes.map_err(|error| reject(error, record))?;
     let body = RequestBody::buffered(bytes, &forward.meter, buffer_permit);
-    Ok(ForwardRequest { request: Box::new(Request::from_parts(head, body)), ..forward })
+    Ok(ForwardRequest { request: R::from_message(Message { head, body }), ..forward })
 }
 
 /// Returns the secret that the response must not echo, and disables response compression, which would hide it.
-pub(super) fn prepare_leak_check(injected: &[GrantedCredential], head: &mut Parts) -> Option<Arc<Secret>> {
+pub(super) fn prepare_leak_check(injected: &[GrantedCredential], headers: &mut impl Headers) -> Option<Arc<Secret>> {
     let secrets = injected.iter().filter_map(|granted| granted.credential.injected_secret(&granted.form));
     let secret = secrets.reduce(Secret::merge)?;
 
-    if head.headers.contains_key(header::ACCEPT_ENCODING) {
-        head.headers.insert(header::ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+    if headers.has(header::ACCEPT_ENCODING) {
+        headers.set(header::ACCEPT_ENCODING, &HeaderValue::from_static("identity"));
     }
-    head.headers.remove("grpc-accept-encoding");
+    headers.unset(HeaderName::from_static("grpc-accept-encoding"));
     Some(Arc::new(secret))
 }
 
-async fn inject_token(
+async fn inject_token<R: OutboundRequest>(
     guest: &GuestConnection,
     permit: &Permit,
     token: &GrantedToken,
-    forward: ForwardRequest,
+    forward: ForwardRequest<R>,
     record: &mut Record,
-) -> Result<ForwardRequest, Reason> {
+) -> Result<ForwardRequest<R>, Reason> {
     let credential = guest.egress.tokens.get(permit, token, &guest.endpoint).await.map_err(|error| {
         record.set_detail(error.detail());
         record.set_fault(format!("credential {} has no token: {}", token.name, error.guest_message()));
@@ -145,13 +157,13 @@ async fn inject_token(
         return Err(Reason::PolicyRevoked);
     }
 
-    let (mut head, body) = forward.request.into_parts();
+    let Message { mut head, body } = forward.request.into_message();
     let injection = Injection { credential: &credential, form: &token.form, additional: &[], now: SystemTime::now() };
-    injection.apply(&mut head).map_err(|error| reject(error, record))?;
+    head.edit_parts(|head| injection.apply(head)).map_err(|error| reject(error, record))?;
     record.mark_injected(&token.name);
 
-    let secret = prepare_leak_check(&[GrantedCredential { credential, form: token.form.clone() }], &mut head);
-    Ok(ForwardRequest { request: Box::new(Request::from_parts(head, body)), secret, ..forward })
+    let secret = prepare_leak_check(&[GrantedCredential { credential, form: token.form.clone() }], head.headers_mut());
+    Ok(ForwardRequest { request: R::from_message(Message { head, body }), secret, ..forward })
 }
 
 fn injection_for(permit: &Permit) -> Option<Injection<'_>> {

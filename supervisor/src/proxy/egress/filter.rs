@@ -1,7 +1,6 @@
 //! Enforces a permit's limits on what a request may carry: the rule options `get_body` and `app_credentials`.
 
 use http::Method;
-use http::request::Parts;
 use nova_audit::{DetailCode, Reason};
 use nova_engine::data::{AppCredentials, CredentialForm, EgressTarget, NodeData};
 use nova_engine::input::{FilteredContent, Input};
@@ -10,6 +9,7 @@ use crate::audit::Record;
 use crate::authz::Permit;
 use crate::conn::body::InboundBody;
 use crate::credentials::{CredentialFilter, CredentialLocation};
+use crate::protocol::message::RequestParts;
 
 const GET_BODY_MESSAGE: &str = "a GET or HEAD request to this host cannot have a body; for nova run, grant the request \
     with --allow instead of a preset; otherwise remove `get_body: deny` from the rule";
@@ -22,18 +22,14 @@ pub(super) enum Refusal {
     AppCredential(CredentialLocation),
 }
 
-/// Returns whether the rule that has granted `permit` has any filter.
-pub(super) fn applies_to(permit: &Permit) -> bool {
-    denies_get_body(permit) || !permit.app_credentials().is_allow()
-}
-
 /// Checks a request against the filters of the rule that has granted `permit`.
-pub(super) fn check(data: &NodeData, permit: &Permit, head: &Parts, body: &InboundBody) -> Result<(), Refusal> {
-    if !applies_to(permit) {
-        return Ok(());
-    }
-
-    if denies_get_body(permit) && matches!(head.method, Method::GET | Method::HEAD) && !body.is_end_stream() {
+pub(super) fn check(
+    data: &NodeData,
+    permit: &Permit,
+    head: &impl RequestParts,
+    body: &InboundBody,
+) -> Result<(), Refusal> {
+    if denies_get_body(permit) && matches!(*head.method(), Method::GET | Method::HEAD) && !body.is_end_stream() {
         return Err(Refusal::GetBody);
     }
 
@@ -42,14 +38,14 @@ pub(super) fn check(data: &NodeData, permit: &Permit, head: &Parts, body: &Inbou
     }
 
     let declared = declared_forms(data, permit.input());
-    match credential_filter(permit, &declared).find(head) {
+    match credential_filter(permit, &declared).find(&head.to_parts()) {
         Some(location) => Err(Refusal::AppCredential(location)),
         None => Ok(()),
     }
 }
 
 /// Removes what must not be forwarded from a final request head, before injection.
-pub(super) fn remove(permit: &Permit, head: &mut Parts, record: &mut Record) -> Result<(), Reason> {
+pub(super) fn remove(permit: &Permit, head: &mut impl RequestParts, record: &mut Record) -> Result<(), Reason> {
     if permit.app_credentials().is_allow() {
         return Ok(());
     }
@@ -58,8 +54,8 @@ pub(super) fn remove(permit: &Permit, head: &mut Parts, record: &mut Record) -> 
     let declared = declared_forms(policy.data(), permit.input());
     let filter = credential_filter(permit, &declared);
 
-    let has_credential = permit.app_credentials() == AppCredentials::Remove && filter.find(head).is_some();
-    if filter.remove(head).map_err(|_| Reason::BadPath)? {
+    let has_credential = permit.app_credentials() == AppCredentials::Remove && filter.find(&head.to_parts()).is_some();
+    if head.edit_parts(|head| filter.remove(head)).map_err(|_| Reason::BadPath)? {
         record.set_detail(if has_credential { DetailCode::AppCredentialsRemoved } else { DetailCode::CookiesRemoved });
     }
 

@@ -11,8 +11,8 @@ use nova_audit::Reason;
 use nova_framing::io::ValidatedIo;
 use nova_framing::{RejectionDiagnostic, ValidatorHandle};
 
-use super::{PrepareError, ProtocolViolation, ProxySide};
-use crate::audit::{AttemptRecord, Record, SentRecord};
+use super::{ProtocolViolation, ProxySide};
+use crate::audit::{AttemptRecord, SentRecord};
 use crate::authz::Permit;
 use crate::conn::body::{InFlight, RequestBodyMeter};
 use crate::credentials;
@@ -43,8 +43,6 @@ pub(crate) struct CallState {
     pub(super) pending_upgrade: RefCell<Option<Box<PendingUpgrade>>>,
     /// The client's connection, if its last request asked for an upgrade that has not taken place.
     pub(super) client_upgrade: RefCell<Option<OnUpgrade>>,
-    /// The record of the request that the direct path has left to hyper.
-    handed_over: RefCell<Option<Box<Record>>>,
 }
 
 /// An upgrade that the upstream has accepted. The client's half resolves once hyper has written the 101.
@@ -75,25 +73,7 @@ impl CallState {
             abort_waker: AtomicWaker::default(),
             pending_upgrade: RefCell::default(),
             client_upgrade: RefCell::default(),
-            handed_over: RefCell::default(),
         }
-    }
-
-    /// Keeps the record of a request until hyper has read that request again, so that it has only one.
-    pub(crate) fn hand_over(&self, mut record: Record) -> PrepareError {
-        // The outcome if the connection closes first.
-        record.deny(Reason::Aborted);
-        self.handed_over.replace(Some(Box::new(record)));
-        PrepareError::NeedsHyper
-    }
-
-    pub(super) fn has_handed_over(&self) -> bool {
-        self.handed_over.borrow().is_some()
-    }
-
-    /// Returns the record that the current request already has, if any.
-    pub(crate) fn take_record(&self) -> Option<Record> {
-        self.handed_over.take().map(|record| *record)
     }
 
     /// Stores the current request's permit so that it can be re-evaluated on policy changes.

@@ -1,9 +1,9 @@
-//! The direct path: forwards HTTP/1.1 to HTTP/1.1 on the client connection's task, without hyper.
+//! The direct path: serves HTTP/1.1 on the client connection's task, without hyper.
 //!
 //! Converting each message to hyper's types and passing it between two tasks costs more than all checks together. This
-//! path differs only in how it reads and writes messages. It shares [`ProxySide::prepare`] and [`copy::forward`].
+//! path differs only in how it reads and writes messages. It shares [`ProxySide::prepare`] and [`forward`].
 //!
-//! A request that needs more, because of its head or its rule, is left in the stream for hyper.
+//! A request whose head needs more is left in the stream for hyper, before anything about it is decided.
 
 use std::cell::Cell;
 use std::future::poll_fn;
@@ -18,16 +18,13 @@ use nova_audit::Reason;
 use nova_framing::direct::{NextRequest, RequestHead, ResponseHead};
 use tokio::io::AsyncWrite;
 use tokio::time::Instant;
-use tracing::Instrument;
 
 use super::unserved::UnservedGuard;
-use super::{CallState, ErrorResponder, PrepareError, PreparedRequest, ProxySide, is_last_response};
-use crate::audit::Record;
+use super::{CallState, PrepareError, PreparedRequest, ProxySide, forward, is_last_response, mcp};
 use crate::conn::body::{InboundBody, ResponseBody};
 use crate::conn::direct::{DirectBody, DirectConnection};
-use crate::dial::{DirectRequest, Selection};
+use crate::dial::DirectRequest;
 use crate::protocol::message::Message;
-use crate::proxy::copy;
 
 type DirectResponse = Message<ResponseHead, ResponseBody>;
 
@@ -76,10 +73,11 @@ impl<'a, S: ProxySide> DirectServer<'a, S> {
             };
 
             let mut exchange = pin!(self.exchange(head));
-            match poll_fn(|cx| self.poll_exchange(cx, exchange.as_mut())).await? {
-                None => {}
-                Some(Exit::NeedsHyper) => return Ok(Exit::NeedsHyper),
-                Some(Exit::Closed) => break,
+            poll_fn(|cx| self.poll_exchange(cx, exchange.as_mut())).await?;
+
+            let client = self.client.get()?;
+            if !client.is_persistent() || client.is_reading_body() {
+                break;
             }
         }
 
@@ -118,8 +116,8 @@ impl<'a, S: ProxySide> DirectServer<'a, S> {
         Poll::Ready(Err(error))
     }
 
-    /// Serves one request. Returns `None` if another may follow.
-    async fn exchange(&self, head: RequestHead) -> io::Result<Option<Exit>> {
+    /// Serves one request.
+    async fn exchange(&self, head: RequestHead) -> io::Result<()> {
         let side = self.side;
         let pending = UnservedGuard::new(side, self.call, &head.method);
         side.audit().throttle(side.spec(), side.client_addr(), head.uri.path()).await;
@@ -127,50 +125,37 @@ impl<'a, S: ProxySide> DirectServer<'a, S> {
 
         let is_head = head.method == Method::HEAD;
         let body = InboundBody::Direct(DirectBody::new(self.client)?);
-        let response = match side.prepare(head, body, self.call) {
-            Ok(prepared) => {
-                self.client.get()?.accept_request();
-                self.forward(prepared).await?
+        let prepared = match side.prepare(head, body, self.call) {
+            Ok(prepared) => Ok(prepared),
+            Err(PrepareError::Denied(denial)) => Err(denial),
+            Err(PrepareError::Deferred(deferred)) => {
+                Box::pin(mcp::resume(side, *deferred, self.call)).await.map_err(io::Error::other)?
             }
-            Err(PrepareError::Denied(denial)) => {
-                self.client.get()?.accept_request();
+        };
+
+        let response = match prepared {
+            Ok(prepared) => self.forward(prepared).await?,
+            Err(denial) => {
                 side.audit().throttle_denial(&side.spec().pod_uid).await;
                 Message::from(*denial)
             }
-            Err(PrepareError::NeedsHyper | PrepareError::Deferred(_)) => return Ok(Some(Exit::NeedsHyper)),
         };
 
-        self.respond(response, is_head).await?;
-
-        let client = self.client.get()?;
-        let is_last = !client.is_persistent() || client.is_reading_body();
-        Ok(is_last.then_some(Exit::Closed))
+        self.respond(response, is_head).await
     }
 
     /// Returns the upstream's response, or an error response if forwarding fails.
     async fn forward(&self, prepared: PreparedRequest<DirectRequest>) -> io::Result<DirectResponse> {
-        let PreparedRequest { permit, forward, record, error_format, summary, .. } = prepared;
-        let meter = Rc::clone(&forward.meter);
-        let span = record.span();
+        let meter = Rc::clone(&prepared.forward.meter);
 
-        let connect = async |selection: &Selection, ticket, record: &mut Record| {
-            self.side.connect(&permit, selection, ticket, record).await
-        };
-        let mut forwarding = pin!(copy::forward(forward, record, false, connect));
+        let mut forwarding = pin!(forward(self.side, prepared, self.call));
         let forwarding = poll_fn(|cx| {
             let polled = forwarding.as_mut().poll(cx);
             self.send_interims(cx)?;
-            polled.map(io::Result::Ok)
+            polled.map_err(io::Error::other)
         });
 
-        let response = match forwarding.instrument(span).await? {
-            Ok((response, _)) => response,
-            Err((record, reason)) => {
-                let errors = ErrorResponder { error_format, summary };
-                errors.respond_to_failure(self.call, record, reason, &meter).map_err(io::Error::other)?.into()
-            }
-        };
-
+        let response = forwarding.await?;
         if is_last_response(self.side, response.head.status, &response.body, &meter) {
             self.call.close_after_response();
         }
@@ -194,6 +179,8 @@ impl<'a, S: ProxySide> DirectServer<'a, S> {
     /// may be left for [`Self::serve`] to flush.
     async fn respond(&self, response: DirectResponse, is_head: bool) -> io::Result<()> {
         let Message { head, mut body } = response;
+        body.omit_trailers();
+
         let mut upload = body.take_upload();
         self.queue_head(head, &body, is_head, upload.is_some())?;
 
@@ -230,7 +217,8 @@ impl<'a, S: ProxySide> DirectServer<'a, S> {
             head.fields_mut().insert(&header::CONNECTION, &HeaderValue::from_static("close"));
         }
 
-        client.queue_response(head, body.size_hint().exact(), is_head);
+        let body_len = if body.is_end_stream() { Some(0) } else { body.size_hint().exact() };
+        client.queue_response(head, body_len, is_head);
         Ok(())
     }
 }

@@ -36,6 +36,7 @@ use crate::conn::reply::raw_framing_error_response;
 use crate::conn::{CloseWatcher, ConnectionEvent};
 use crate::net::stream::PrefixedStream;
 use crate::protocol::headers::wants_trailers;
+use crate::protocol::message::Message;
 
 /// How long a connection is idle before its buffers are freed.
 const RELEASE_DELAY: Duration = Duration::from_secs(1);
@@ -115,7 +116,7 @@ pub(crate) async fn serve(
 impl<S: ProxySide> Http1Server<'_, S> {
     /// Serves requests, and returns the close reason.
     async fn run(&mut self, mut io: Http1Io) -> Reason {
-        self.prefer_direct(&mut io);
+        prefer_direct(&mut io);
 
         loop {
             // Boxed, so that an idle connection holds the state of neither path.
@@ -128,19 +129,13 @@ impl<S: ProxySide> Http1Server<'_, S> {
                 Turn::Closed(reason) => return reason,
                 Turn::NeedsHyper(io) => io,
                 Turn::Idle(mut io) => {
-                    self.prefer_direct(&mut io);
+                    prefer_direct(&mut io);
                     if !wait_for_activity(self.side, self.call, &mut io, self.close_watcher).await {
                         return Reason::Reset;
                     }
                     io
                 }
             };
-        }
-    }
-
-    fn prefer_direct(&self, io: &mut Http1Io) {
-        if *IS_DIRECT_ENABLED && self.side.may_forward_directly() {
-            io.start_index();
         }
     }
 
@@ -288,6 +283,12 @@ impl LastWrite {
     }
 }
 
+fn prefer_direct(io: &mut Http1Io) {
+    if *IS_DIRECT_ENABLED {
+        io.start_index();
+    }
+}
+
 /// Waits until an idle connection has input or an event to handle. Returns `false` on the idle timeout.
 async fn wait_for_activity(
     side: &impl ProxySide,
@@ -317,9 +318,7 @@ pub(super) async fn handle_request<S: ProxySide>(
     pending: UnservedGuard<'_, S>,
     inserts: &InsertQueue,
 ) -> Result<Response<ResponseBody>, NoResponseError> {
-    if !call.has_handed_over() {
-        side.audit().throttle(side.spec(), side.client_addr(), request.uri().path()).await;
-    }
+    side.audit().throttle(side.spec(), side.client_addr(), request.uri().path()).await;
     pending.disarm();
 
     if request.method() == Method::CONNECT
@@ -337,7 +336,6 @@ pub(super) async fn handle_request<S: ProxySide>(
 
     let prepared = match prepare_hyper(side, request, call) {
         Ok(prepared) => Ok(prepared),
-        Err(PrepareError::NeedsHyper) => return Err(NoResponseError),
         Err(PrepareError::Denied(denial)) => Err(denial),
         Err(PrepareError::Deferred(deferred)) => Box::pin(mcp::resume(side, *deferred, call)).await?,
     };
@@ -355,9 +353,9 @@ pub(super) async fn handle_request<S: ProxySide>(
                 polled
             });
 
-            let response = response.await?;
-            let is_last = is_last_response(side, response.status(), response.body(), &meter);
-            (response, is_last)
+            let Message { head, body } = response.await?;
+            let is_last = is_last_response(side, head.status, &body, &meter);
+            (Response::from_parts(head, body), is_last)
         }
         Err(denial) => {
             side.audit().throttle_denial(&side.spec().pod_uid).await;

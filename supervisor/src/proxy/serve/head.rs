@@ -24,7 +24,9 @@ pub(crate) fn check_fields(
     limits: &MessageLimits,
     record: &mut Record,
 ) -> Result<(), Reason> {
-    let (InboundBody::Http2(_), Some(head)) = (body, head.as_hyper()) else { return Ok(()) };
+    let InboundBody::Http2(_) = body else { return Ok(()) };
+
+    let head = &*head.to_parts();
     nova_framing::check_request(head, limits).map_err(|rejection| {
         record.set_detail(rejection.detail());
         record.set_fault(RejectionDiagnostic::for_fields(rejection, head, limits).text);
@@ -52,9 +54,10 @@ pub(crate) fn request_input(
     method_override: Option<&str>,
     path: &CanonicalPath,
     is_upgrade: bool,
+    message: Option<&McpMessage>,
 ) -> Input {
     let mut input = connect.request(head.method().as_str(), path).with_method_override(method_override);
-    if let Some(message) = head.as_hyper().and_then(|head| head.extensions.get::<McpMessage>()) {
+    if let Some(message) = message {
         input = input.with_mcp(message);
     }
 
@@ -98,9 +101,7 @@ pub(crate) fn rewrite_target(
     path: &CanonicalPath,
 ) -> Result<(), Reason> {
     head.headers_mut().set(header::HOST, authority);
-    if let Some(head) = head.as_hyper_mut() {
-        head.version = Version::HTTP_11;
-    }
+    head.set_http11();
 
     let uri = head.uri_mut();
     match uri.path_and_query().filter(|target| target.as_str() == path.path_and_query()) {

@@ -4,21 +4,23 @@
 //! A body that is malformed or too large is left to the other rules, and is rejected only if none of them allows it.
 
 use bytes::Bytes;
-use http::{HeaderValue, Request, Response, StatusCode, header, request};
+use http::{HeaderValue, Response, StatusCode, header};
 use nova_audit::{PublicReason, Reason};
 use nova_engine::input::McpMessage;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::{CallState, NoResponseError, PreparedRequest, ProxySide, RequestSummary, Unprepared};
+use super::{CallState, InboundRequest, NoResponseError, PreparedRequest, ProxySide, RequestSummary, Unprepared};
 use crate::audit::{AttemptRecord, Record};
 use crate::conn::body::{BufferBodyError, InboundBody, RequestBody, ResponseBody};
 use crate::conn::reply::{ErrorFormat, error_response, json_response};
+use crate::dial::OutboundRequest;
 use crate::protocol::mcp::{self, McpError, McpRequest};
+use crate::protocol::message::{Headers, Message, RequestParts};
 
 /// A request whose decision depends on its body.
-pub(crate) struct DeferredRequest {
-    request: Box<Request<InboundBody>>,
+pub(crate) struct DeferredRequest<H> {
+    request: Box<InboundRequest<H>>,
     record: Record,
     /// Whether the client waits for `100 Continue` before sending the body.
     pub(super) expects_continue: bool,
@@ -27,11 +29,11 @@ pub(crate) struct DeferredRequest {
 }
 
 /// An authorized request, or the response that denies it.
-pub(super) type Resumed = Result<PreparedRequest, Box<Response<ResponseBody>>>;
+pub(super) type Resumed<R> = Result<PreparedRequest<R>, Box<Response<ResponseBody>>>;
 
-impl DeferredRequest {
+impl<H> DeferredRequest<H> {
     pub(crate) fn new(
-        request: Box<Request<InboundBody>>,
+        request: Box<InboundRequest<H>>,
         mut record: Record,
         expects_continue: bool,
         summary: Option<Box<RequestSummary>>,
@@ -43,25 +45,25 @@ impl DeferredRequest {
 }
 
 /// Reads the message of a request, and authorizes it.
-pub(super) async fn resume(
+pub(super) async fn resume<R: OutboundRequest>(
     side: &impl ProxySide,
-    deferred: DeferredRequest,
+    deferred: DeferredRequest<R::Head>,
     call: &CallState,
-) -> Result<Resumed, NoResponseError> {
+) -> Result<Resumed<R>, NoResponseError> {
     let DeferredRequest { request, mut record, summary, .. } = deferred;
 
-    let is_too_large = request.body().size_hint().lower() > side.spec().limits.max_buffered_body_bytes as u64;
+    let is_too_large = request.body.size_hint().lower() > side.spec().limits.max_buffered_body_bytes as u64;
     if is_too_large && allows_unparsed(side, &record) {
         return Ok(authorize(side, *request, &unparsed(), record, summary, call));
     }
 
-    let (head, body) = request.into_parts();
+    let Message { head, body } = *request;
     let (body, meter) = RequestBody::new(body, side.limits().request_body.clone());
     let buffered = buffer(side, body).await;
     record.add_bytes(meter.bytes(), 0);
 
     match buffered {
-        Ok(body) => Ok(parse_and_authorize(side, Request::from_parts(head, body), record, summary, call)),
+        Ok(body) => Ok(parse_and_authorize(side, Message { head, body }, record, summary, call)),
         Err(reason) => {
             let mut record = AttemptRecord::Unsent(record);
             let reason = call.record_unsent(&mut record, reason, &meter)?;
@@ -88,26 +90,26 @@ async fn buffer(side: &impl ProxySide, mut body: RequestBody) -> Result<Bytes, R
     }
 }
 
-fn parse_and_authorize(
+fn parse_and_authorize<R: OutboundRequest>(
     side: &impl ProxySide,
-    request: Request<Bytes>,
+    request: Message<R::Head, Bytes>,
     mut record: Record,
     summary: Option<Box<RequestSummary>>,
     call: &CallState,
-) -> Resumed {
-    let (mut head, body) = request.into_parts();
-    let parsed = match mcp::parse(&head.method, &head.headers, &body) {
+) -> Resumed<R> {
+    let Message { mut head, body } = request;
+    let parsed = match mcp::parse(head.method(), head.headers(), &body) {
         Ok(parsed) if body.is_empty() => parsed,
         Ok(parsed) => {
-            head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(mcp::CONTENT_TYPE));
+            head.headers_mut().set(header::CONTENT_TYPE, &HeaderValue::from_static(mcp::CONTENT_TYPE));
             parsed
         }
         Err(_) if allows_unparsed(side, &record) => unparsed(),
         Err(error) => return Err(reject(error, &mut record)),
     };
 
-    set_framing_headers(&mut head, body.len());
-    let request = Request::from_parts(head, InboundBody::Buffered(body, None));
+    set_framing_headers(head.headers_mut(), body.len());
+    let request = Message { head, body: InboundBody::Buffered(body, None) };
     authorize(side, request, &parsed, record, summary, call)
 }
 
@@ -121,18 +123,16 @@ fn unparsed() -> McpRequest {
     McpRequest { id: Value::Null, message: McpMessage::new(McpMessage::UNPARSED) }
 }
 
-fn authorize(
+fn authorize<R: OutboundRequest>(
     side: &impl ProxySide,
-    mut request: Request<InboundBody>,
+    request: InboundRequest<R::Head>,
     parsed: &McpRequest,
     mut record: Record,
     summary: Option<Box<RequestSummary>>,
     call: &CallState,
-) -> Resumed {
-    request.extensions_mut().insert(parsed.message.clone());
-
+) -> Resumed<R> {
     let error_format = ErrorFormat::Problem;
-    let reason = match side.authorize_request(request, call, &mut record) {
+    let reason = match side.authorize_request(request, &parsed.message, call, &mut record) {
         Ok((permit, forward, body)) => {
             return Ok(PreparedRequest {
                 permit,
@@ -145,7 +145,7 @@ fn authorize(
             });
         }
         Err(Unprepared::Denied(reason)) => reason,
-        Err(Unprepared::NeedsMessage(_) | Unprepared::NeedsHyper) => Reason::EngineError,
+        Err(Unprepared::NeedsMessage(_)) => Reason::EngineError,
     };
 
     record.deny(reason);
@@ -157,13 +157,13 @@ fn authorize(
     Err(Box::new(error_response(&mut record, reason, summary.as_deref(), error_format)))
 }
 
-fn set_framing_headers(head: &mut request::Parts, body_len: usize) {
+fn set_framing_headers(headers: &mut impl Headers, body_len: usize) {
     for name in [header::EXPECT, header::TRANSFER_ENCODING, header::TRAILER] {
-        head.headers.remove(name);
+        headers.unset(name);
     }
 
     if body_len > 0 {
-        head.headers.insert(header::CONTENT_LENGTH, body_len.into());
+        headers.set(header::CONTENT_LENGTH, &body_len.into());
     }
 }
 

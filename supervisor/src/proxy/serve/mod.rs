@@ -31,8 +31,9 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use http::{Method, Request, Response, StatusCode, Uri};
+use http::{Method, Request, Response, StatusCode, Uri, request};
 use nova_audit::{DetailCode, Reason};
+use nova_engine::input::McpMessage;
 use nova_framing::{RejectionDiagnostic, unescape_target};
 use tracing::Instrument;
 
@@ -114,9 +115,6 @@ pub(crate) trait ProxySide {
         false
     }
 
-    /// Returns whether requests on this connection may qualify for the direct HTTP/1.1 path.
-    fn may_forward_directly(&self) -> bool;
-
     /// Opens the audit record for a request that has not been parsed yet.
     fn new_record(&self) -> Record;
 
@@ -127,15 +125,16 @@ pub(crate) trait ProxySide {
         head: R::Head,
         body: InboundBody,
         call: &CallState,
-    ) -> Result<PreparedRequest<R>, PrepareError>;
+    ) -> Result<PreparedRequest<R>, PrepareError<R::Head>>;
 
     /// Performs the part of [`Self::prepare`] that is repeated once an MCP message has been read.
-    fn authorize_request(
+    fn authorize_request<R: OutboundRequest>(
         &self,
-        request: Request<InboundBody>,
+        request: InboundRequest<R::Head>,
+        message: &McpMessage,
         call: &CallState,
         record: &mut Record,
-    ) -> Result<(Permit, ForwardRequest, BodyAction), Unprepared>;
+    ) -> Result<(Permit, ForwardRequest<R>, BodyAction), Unprepared<R::Head>>;
 
     /// Handles an HTTP/1 CONNECT request, or returns `None` if this side is not a forward proxy.
     fn open_tunnel(
@@ -147,13 +146,13 @@ pub(crate) trait ProxySide {
     }
 
     /// Performs the part of credential injection that waits for the request body or for a token.
-    fn complete_injection(
+    fn complete_injection<R: OutboundRequest>(
         &self,
         _permit: &Permit,
-        forward: ForwardRequest,
+        forward: ForwardRequest<R>,
         _body: BodyAction,
         _record: &mut Record,
-    ) -> impl Future<Output = Result<ForwardRequest, Reason>> {
+    ) -> impl Future<Output = Result<ForwardRequest<R>, Reason>> {
         std::future::ready(Ok(forward))
     }
 
@@ -172,8 +171,11 @@ pub(crate) trait ProxySide {
     }
 }
 
+/// A request as received from the client.
+pub(crate) type InboundRequest<H> = Message<H, InboundBody>;
+
 /// An authorized request that is ready to forward.
-pub(crate) struct PreparedRequest<R = HyperRequest> {
+pub(crate) struct PreparedRequest<R> {
     pub permit: Permit,
     /// The rewritten request.
     pub forward: ForwardRequest<R>,
@@ -189,35 +191,30 @@ pub(crate) struct PreparedRequest<R = HyperRequest> {
 }
 
 /// The reason why [`ProxySide::prepare`] has no request to forward.
-pub(crate) enum PrepareError {
+pub(crate) enum PrepareError<H> {
     /// The response to send to the client.
     Denied(Box<Response<ResponseBody>>),
-    Deferred(Box<DeferredRequest>),
-    /// The request must be read again by hyper. Its record is in the [`CallState`]. Occurs only on the direct path.
-    NeedsHyper,
+    Deferred(Box<DeferredRequest<H>>),
 }
 
 /// The reason why [`ProxySide::authorize_request`] has issued no permit.
-pub(crate) enum Unprepared {
+pub(crate) enum Unprepared<H> {
     Denied(Reason),
     /// The policy needs the MCP message in the body of this request.
-    NeedsMessage(Box<Request<InboundBody>>),
-    /// The request is on the direct path, and its rule needs something that only hyper's path has.
-    NeedsHyper,
+    NeedsMessage(Box<InboundRequest<H>>),
 }
 
-impl Unprepared {
+impl<H> Unprepared<H> {
     /// Classifies the policy's denial of a request.
-    pub(crate) fn new(reason: Reason, head: impl RequestParts, body: InboundBody) -> Self {
-        match (reason, head.into_hyper()) {
-            (Reason::NeedsMcpMessage, Some(head)) => Self::NeedsMessage(Box::new(Request::from_parts(head, body))),
-            (Reason::NeedsMcpMessage, None) => Self::NeedsHyper,
-            (reason, _) => Self::Denied(reason),
+    pub(crate) fn new(reason: Reason, head: H, body: InboundBody) -> Self {
+        match reason {
+            Reason::NeedsMcpMessage => Self::NeedsMessage(Box::new(Message { head, body })),
+            reason => Self::Denied(reason),
         }
     }
 }
 
-impl From<Reason> for Unprepared {
+impl<H> From<Reason> for Unprepared<H> {
     fn from(reason: Reason) -> Self {
         Self::Denied(reason)
     }
@@ -308,11 +305,11 @@ fn still_allows(side: &impl ProxySide, call: &CallState) -> bool {
 
 /// Forwards an authorized request and returns the upstream's response, or an error response if that fails. After a 101,
 /// both connections are stored in `call`.
-async fn forward(
+async fn forward<R: OutboundRequest>(
     side: &impl ProxySide,
-    prepared: PreparedRequest,
+    prepared: PreparedRequest<R>,
     call: &CallState,
-) -> Result<Response<ResponseBody>, NoResponseError> {
+) -> Result<Message<R::ResponseHead, ResponseBody>, NoResponseError> {
     let PreparedRequest { permit, mut forward, body, mut record, error_format, summary, .. } = prepared;
     let meter = Rc::clone(&forward.meter);
     let errors = ErrorResponder { error_format, summary };
@@ -325,7 +322,7 @@ async fn forward(
                 let mut record = AttemptRecord::Unsent(record);
                 let reason = call.record_unsent(&mut record, reason, &meter)?;
                 side.audit().throttle_denial(&side.spec().pod_uid).await;
-                return Ok(errors.respond(&mut record, reason));
+                return Ok(errors.respond(&mut record, reason).into());
             }
         };
     }
@@ -338,14 +335,14 @@ async fn forward(
     };
     let result = pin!(copy::forward(forward, record, is_websocket, connect)).instrument(span).await;
     match result {
-        Ok((Message { head, body }, None)) => Ok(Response::from_parts(head, body)),
-        Ok((Message { head, body }, Some(switched))) => {
+        Ok((response, None)) => Ok(response),
+        Ok((response, Some(switched))) => {
             let SwitchedUpstream { stream: upstream, record } = *switched;
             let client = call.client_upgrade.take().ok_or(NoResponseError)?;
             call.pending_upgrade.replace(Some(Box::new(PendingUpgrade { client, upstream, permit, record })));
-            Ok(Response::from_parts(head, body))
+            Ok(response)
         }
-        Err((record, reason)) => errors.respond_to_failure(call, record, reason, &meter),
+        Err((record, reason)) => errors.respond_to_failure(call, record, reason, &meter).map(Message::from),
     }
 }
 
@@ -383,7 +380,7 @@ fn prepare_hyper(
     side: &impl ProxySide,
     request: Request<InboundBody>,
     call: &CallState,
-) -> Result<PreparedRequest, PrepareError> {
+) -> Result<PreparedRequest<HyperRequest>, PrepareError<request::Parts>> {
     let (head, body) = request.into_parts();
     side.prepare(head, body, call)
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use h2::server::SendResponse;
 use h2::{Reason as ErrorCode, SendStream};
-use http::{Method, Request, Response, StatusCode, header};
+use http::{Method, Request, Response, StatusCode, header, request};
 use hyper::body::Body;
 use nova_audit::Reason;
 use tokio::time::timeout;
@@ -18,6 +18,8 @@ use super::unserved::UnservedGuard;
 use super::{CallState, DeferredRequest, NoResponseError, PrepareError, ProxySide, forward, mcp, prepare_hyper};
 use crate::cause::log_cause;
 use crate::conn::body::{InboundBody, ResponseBody, StreamDrain, is_bodiless};
+use crate::dial::HyperRequest;
+use crate::protocol::message::Message;
 
 /// Maximum send capacity reserved at a time, in bytes, so that other streams can use the rest of the connection window.
 const MAX_CHUNK_LEN: usize = 16 * 1024;
@@ -86,7 +88,6 @@ async fn handle_request(
     let is_head = request.method() == Method::HEAD;
     let prepared = match prepare_hyper(side, *request, watcher.call) {
         Ok(prepared) => Ok(prepared),
-        Err(PrepareError::NeedsHyper) => return Err(ErrorCode::INTERNAL_ERROR.into()),
         Err(PrepareError::Denied(denial)) => Err(denial),
         Err(PrepareError::Deferred(deferred)) => match Box::pin(resume(side, *deferred, &mut respond, watcher)).await {
             Ok(resumed) => resumed,
@@ -94,7 +95,7 @@ async fn handle_request(
         },
     };
 
-    let response = match prepared {
+    let Message { mut head, body } = match prepared {
         Ok(mut prepared) => {
             // Set a provisional close reason, since a stream that is already reset is dropped without being forwarded.
             if respond.poll_reset(&mut Context::from_waker(Waker::noop())).is_ready() {
@@ -125,11 +126,10 @@ async fn handle_request(
         }
         Err(denial) => {
             side.audit().throttle_denial(&side.spec().pod_uid).await;
-            *denial
+            Message::from(*denial)
         }
     };
 
-    let (mut head, body) = response.into_parts();
     head.version = http::Version::HTTP_2;
 
     if let Some(length) = body.size_hint().exact().filter(|length| *length > 0 && matches!(body, ResponseBody::Text(_)))
@@ -152,10 +152,10 @@ async fn handle_request(
 /// Reads and authorizes an MCP message, unless the stream ends first.
 async fn resume(
     side: &impl ProxySide,
-    deferred: DeferredRequest,
+    deferred: DeferredRequest<request::Parts>,
     respond: &mut SendResponse<Bytes>,
     watcher: &mut StreamWatcher<'_>,
-) -> Result<mcp::Resumed, InterruptedError> {
+) -> Result<mcp::Resumed<HyperRequest>, InterruptedError> {
     if deferred.expects_continue {
         send_continue(respond)?;
     }

@@ -19,8 +19,7 @@ pub(super) struct UnservedGuard<'a, S: ProxySide> {
 
 impl<'a, S: ProxySide> UnservedGuard<'a, S> {
     pub(super) fn new(side: &'a S, call: &CallState, method: &Method) -> Self {
-        // A request from the direct path already has a record.
-        Self { side, in_flight: call.in_flight(), method: method.clone(), disarmed: call.has_handed_over() }
+        Self { side, in_flight: call.in_flight(), method: method.clone(), disarmed: false }
     }
 
     /// Disarms the guard. The request handler becomes responsible for the audit record.

@@ -1,14 +1,15 @@
 //! The direct HTTP/1.1 path, and the points where it meets hyper.
 
 use std::fs;
+use std::io::{Read, Write};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc;
 use std::time::Duration;
 
 use nova_testkit::differential::{Comparison, Input};
 use nova_testkit::{
-    GuestStream, Node, NodeOptions, POD_A, POD_X, TIMEOUT, Upstream, issue_cert, read_raw_head, read_request,
-    read_response, wait_until, workspace_root,
+    Node, NodeOptions, POD_A, POD_X, TIMEOUT, Upstream, issue_cert, read_raw_head, read_request, read_response,
+    wait_until, workspace_root,
 };
 use serde_json::json;
 
@@ -24,9 +25,10 @@ fn start() -> Node {
 }
 
 /// Responds to each request with its head.
-fn echo_heads(mut link: GuestStream) {
+fn echo_heads(mut link: impl Read + Write) {
     while let Ok(head) = read_raw_head(&mut link) {
-        link.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{head}", head.len()));
+        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{head}", head.len());
+        link.write_all(response.as_bytes()).unwrap();
     }
 }
 
@@ -66,7 +68,7 @@ fn paths_share_upstream_connection() {
 }
 
 #[test]
-fn handed_over_request_has_one_record() {
+fn decides_each_request_once() {
     let node = start();
     let plain = Upstream::http(&node.addr(80, 8080));
     let secure = Upstream::https(&node.addr(80, 9443), &issue_cert(&node.web_ca, "spiffe://web/api", "api.test"));
@@ -80,6 +82,10 @@ fn handed_over_request_has_one_record() {
     let records = node.expect_records(3, &[("kind", "request")]);
     assert!(records.iter().all(|record| record["verdict"] == "allow" && record["bytes_in"] == 5), "{records:?}");
     assert_eq!((plain.received().len(), secure.received().len()), (2, 1));
+
+    let metrics = node.metrics();
+    let decisions = metrics.lines().find_map(|line| line.strip_prefix("nova_decision_duration_seconds_count "));
+    assert_eq!(decisions, Some("3"), "{metrics}");
 }
 
 #[test]
@@ -125,7 +131,29 @@ fn filters_apply_to_plaintext() {
     let get = |fields: &str| format!("GET http://plain.test:8080/ HTTP/1.1\r\nHost: plain.test:8080\r\n{fields}\r\n");
     assert_eq!(node.connect_proxy(POD_X).round_trip(get("Authorization: Bearer own\r\n")).status, 403);
     assert_eq!(node.connect_proxy(POD_X).round_trip(get("")).status, 200);
-    assert_eq!(upstream.received().len(), 1);
+    assert_eq!(node.connect_proxy(POD_X).round_trip(get("Cookie: session=own\r\n")).status, 200);
+
+    let received = upstream.received();
+    assert!(received.len() == 2 && !received.concat().contains("own"), "{received:?}");
+}
+
+#[test]
+fn filters_keep_header_case() {
+    let node = Node::start_with(NodeOptions::default().edit_rule("x-to-plain", json!({"app_credentials": "deny"})));
+    let _upstream = Upstream::start(&node.addr(80, 8080), echo_heads);
+
+    let response = node.send_egress("GET http://plain.test:8080/ HTTP/1.1\r\nHost: a\r\nx-amz-meta-myKey: 1\r\n\r\n");
+    assert!(response.text().contains("\r\nx-amz-meta-myKey: 1\r\n"), "{response:?}");
+}
+
+#[test]
+fn rejects_placeholder() {
+    let node = start();
+    let upstream = node.plain_upstream();
+
+    let request = "GET http://plain.test:8080/ HTTP/1.1\r\nHost: a\r\nX-Key: nova_credential_key\r\n\r\n";
+    assert_eq!(node.send_egress(request).status, 403);
+    assert_eq!(upstream.accepted(), 0);
 }
 
 #[test]

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use http::{Request, Response};
 use nova_audit::Reason;
+use nova_engine::input::McpMessage;
 use tracing::Instrument;
 
 use super::tunnel::{self, OpenTunnel, TunnelTarget};
@@ -27,7 +28,9 @@ use crate::limits::dial_queue::Ticket;
 use crate::limits::flow::Flow;
 use crate::net::stream::{PlaintextProof, PrefixedStream, Stream};
 use crate::proxy::copy::ForwardRequest;
-use crate::proxy::serve::{self, AuthorityCache, CallState, PrepareError, PreparedRequest, ProxySide, Unprepared};
+use crate::proxy::serve::{
+    self, AuthorityCache, CallState, InboundRequest, PrepareError, PreparedRequest, ProxySide, Unprepared,
+};
 
 /// Determines which destinations a connection's requests may target.
 pub(super) enum HttpMode {
@@ -139,11 +142,6 @@ impl ProxySide for Connection {
         self.opened_while_draining
     }
 
-    /// An intercepted request leaves over TLS, in the version that ALPN selects.
-    fn may_forward_directly(&self) -> bool {
-        self.plaintext.is_some()
-    }
-
     fn new_record(&self) -> Record {
         self.guest.open_record()
     }
@@ -153,18 +151,18 @@ impl ProxySide for Connection {
         head: R::Head,
         body: InboundBody,
         call: &CallState,
-    ) -> Result<PreparedRequest<R>, PrepareError> {
+    ) -> Result<PreparedRequest<R>, PrepareError<R::Head>> {
         self.authorize(head, body, call)
     }
 
-    fn authorize_request(
+    fn authorize_request<R: OutboundRequest>(
         &self,
-        request: Request<InboundBody>,
+        request: InboundRequest<R::Head>,
+        message: &McpMessage,
         call: &CallState,
         record: &mut Record,
-    ) -> Result<(Permit, ForwardRequest, BodyAction), Unprepared> {
-        let (head, body) = request.into_parts();
-        self.check_and_rebuild(head, body, call, record)
+    ) -> Result<(Permit, ForwardRequest<R>, BodyAction), Unprepared<R::Head>> {
+        self.check_and_rebuild(request, Some(message), call, record)
     }
 
     async fn open_tunnel(
@@ -178,13 +176,13 @@ impl ProxySide for Connection {
         }
     }
 
-    async fn complete_injection(
+    async fn complete_injection<R: OutboundRequest>(
         &self,
         permit: &Permit,
-        forward: ForwardRequest,
+        forward: ForwardRequest<R>,
         body: BodyAction,
         record: &mut Record,
-    ) -> Result<ForwardRequest, Reason> {
+    ) -> Result<ForwardRequest<R>, Reason> {
         credential::complete_injection(&self.guest, permit, forward, body, record).await
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use http::{HeaderValue, Uri, Version, header};
 use nova_audit::{DetailCode, Reason};
 use nova_engine::data::{EgressTarget, Specificity};
-use nova_engine::input::Input;
+use nova_engine::input::{Input, McpMessage};
 use nova_engine::path::CanonicalPath;
 use nova_framing::{escape_target, is_socket_authority};
 use nova_model::host::{Authority, Host};
@@ -27,8 +27,9 @@ use crate::proxy::copy::ForwardRequest;
 use crate::proxy::egress::tunnel::TunnelTarget;
 use crate::proxy::egress::{credential, filter};
 use crate::proxy::serve::{
-    CallState, DeferredRequest, ParsedAuthority, PrepareError, PreparedRequest, RequestSummary, Unprepared, body_rules,
-    check_fields, is_websocket_upgrade, method_override, request_input, rewrite_target, scheme_uses_tls,
+    CallState, DeferredRequest, InboundRequest, ParsedAuthority, PrepareError, PreparedRequest, RequestSummary,
+    Unprepared, body_rules, check_fields, is_websocket_upgrade, method_override, request_input, rewrite_target,
+    scheme_uses_tls,
 };
 
 impl Connection {
@@ -38,8 +39,8 @@ impl Connection {
         head: R::Head,
         body: InboundBody,
         call: &CallState,
-    ) -> Result<PreparedRequest<R>, PrepareError> {
-        let mut record = call.take_record().unwrap_or_else(|| self.guest.open_record());
+    ) -> Result<PreparedRequest<R>, PrepareError<R::Head>> {
+        let mut record = self.guest.open_record();
         record.set_trace_id(head.headers());
 
         if self.plaintext.is_none() {
@@ -49,7 +50,7 @@ impl Connection {
         let summary = RequestSummary::from_request(&head);
         let error_format = ErrorFormat::from_headers(head.headers());
         let expects_continue = headers::expects_continue(head.headers());
-        match self.check_and_rebuild(head, body, call, &mut record) {
+        match self.check_and_rebuild(Message { head, body }, None, call, &mut record) {
             Ok((permit, forward, body)) => {
                 let summary = Some(summary);
                 Ok(PreparedRequest { permit, forward, body, record, error_format, expects_continue, summary })
@@ -57,7 +58,6 @@ impl Connection {
             Err(Unprepared::NeedsMessage(request)) => {
                 Err(PrepareError::Deferred(DeferredRequest::new(request, record, expects_continue, Some(summary))))
             }
-            Err(Unprepared::NeedsHyper) => Err(call.hand_over(record)),
             Err(Unprepared::Denied(reason)) => {
                 record.deny(reason);
                 let response = error_response(&mut record, reason, Some(&summary.format()), error_format);
@@ -68,11 +68,12 @@ impl Connection {
 
     pub(super) fn check_and_rebuild<R: OutboundRequest>(
         &self,
-        mut head: R::Head,
-        body: InboundBody,
+        request: InboundRequest<R::Head>,
+        message: Option<&McpMessage>,
         call: &CallState,
         record: &mut Record,
-    ) -> Result<(Permit, ForwardRequest<R>, BodyAction), Unprepared> {
+    ) -> Result<(Permit, ForwardRequest<R>, BodyAction), Unprepared<R::Head>> {
+        let Message { mut head, body } = request;
         record.set_request(head.method().as_str(), "");
         record.measure_head(&head);
         check_fields(&head, &body, &self.limits.request_head, record)?;
@@ -113,7 +114,8 @@ impl Connection {
         headers::strip_request_headers(head.headers_mut());
 
         let refusals = Vec::new();
-        let mut query = PolicyQuery { host, port, is_https, head: &head, method_override, is_websocket, refusals };
+        let mut query =
+            PolicyQuery { host, port, is_https, head: &head, method_override, is_websocket, message, refusals };
         let path = self.select_path(&query, record)?;
         record.set_request(head.method().as_str(), path.path());
 
@@ -155,19 +157,10 @@ impl Connection {
             body.remove_trailers();
         }
 
-        let (mut body, body_action) = match head.as_hyper_mut() {
-            Some(head) => {
-                filter::remove(&permit, head, record)?;
-                credential::inject(&permit, head, body, refusal.as_ref(), record)?
-            }
-            None if needs_hyper(&permit, protocol) => return Err(Unprepared::NeedsHyper),
-            None => {
-                credential::require_no_placeholder(&permit, &head, None, record)?;
-                (body, BodyAction::Pass)
-            }
-        };
+        filter::remove(&permit, &mut head, record)?;
+        let (mut body, body_action) = credential::inject(&permit, &mut head, body, refusal.as_ref(), record)?;
+        let secret = credential::prepare_leak_check(permit.credentials(), head.headers_mut());
 
-        let secret = head.as_hyper_mut().and_then(|head| credential::prepare_leak_check(permit.credentials(), head));
         let pool = self.guest.egress.dialer.pool(&permit, &self.guest.endpoint, protocol, self.limits.response_head);
         let pool = self.sessions.select(pool, head.headers());
 
@@ -293,11 +286,8 @@ impl Connection {
     ) -> Result<Permit, Reason> {
         loop {
             let permit = self.decide(query, path, record)?;
-
-            // The direct path hands over any request whose rule has a filter.
-            let Some(head) = query.head.as_hyper() else { return Ok(permit) };
             let policy = permit.policy().ok_or(Reason::NoPolicy)?;
-            let Err(refusal) = filter::check(policy.data(), &permit, head, body) else { return Ok(permit) };
+            let Err(refusal) = filter::check(policy.data(), &permit, query.head, body) else { return Ok(permit) };
 
             // A bundle from another tool may ignore the content.
             if query.refusals.iter().any(|known| known.content() == refusal.content()) {
@@ -359,11 +349,6 @@ impl Connection {
     }
 }
 
-/// Returns whether a request with this permit is more than the direct path can forward.
-fn needs_hyper(permit: &Permit, protocol: UpstreamProtocol) -> bool {
-    protocol != UpstreamProtocol::Http1 || permit.has_credentials() || filter::applies_to(permit)
-}
-
 /// Error message for a request whose only authority is the socket path.
 const NO_HOST_MESSAGE: &str =
     "request has no host: set Host or :authority to the destination, or use a dependency's socket, which implies it";
@@ -396,6 +381,7 @@ struct PolicyQuery<'a, H> {
     head: &'a H,
     method_override: Option<&'static str>,
     is_websocket: bool,
+    message: Option<&'a McpMessage>,
     /// The filters that the request has failed so far.
     refusals: Vec<filter::Refusal>,
 }
@@ -403,7 +389,8 @@ struct PolicyQuery<'a, H> {
 impl<H: RequestParts> PolicyQuery<'_, H> {
     fn input(&self, workload: &Arc<str>, port: u16, path: &CanonicalPath) -> Input {
         let connect_input = Input::egress_connect(Arc::clone(workload), self.host, port);
-        let input = request_input(&connect_input, self.head, self.method_override, path, self.is_websocket);
+        let input =
+            request_input(&connect_input, self.head, self.method_override, path, self.is_websocket, self.message);
         self.refusals.iter().map(filter::Refusal::content).fold(input, Input::carrying)
     }
 

@@ -10,9 +10,10 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use http::{HeaderValue, Request};
+use http::HeaderValue;
 use nova_audit::{Direction, Reason, RecordKind};
 use nova_daemon::clock::Deadline;
+use nova_engine::input::McpMessage;
 use nova_framing::MessageLimits;
 use nova_model::Port;
 
@@ -34,7 +35,9 @@ use crate::limits::flow::Flow;
 use crate::net::stream::Stream;
 use crate::protocol::preamble::{Hello, Reply};
 use crate::proxy::copy::ForwardRequest;
-use crate::proxy::serve::{self, AuthorityCache, CallState, PrepareError, PreparedRequest, ProxySide, Unprepared};
+use crate::proxy::serve::{
+    self, AuthorityCache, CallState, InboundRequest, PrepareError, PreparedRequest, ProxySide, Unprepared,
+};
 
 /// Per-connection state shared by all requests.
 struct Connection<'a> {
@@ -170,10 +173,6 @@ impl ProxySide for Connection<'_> {
         self.is_client_pinned && self.has_lost_app.get()
     }
 
-    fn may_forward_directly(&self) -> bool {
-        self.protocol == UpstreamProtocol::Http1
-    }
-
     fn new_record(&self) -> Record {
         let mut record = self.open_record();
         record.set_dest(self.port.name.as_str(), self.port.port);
@@ -185,18 +184,18 @@ impl ProxySide for Connection<'_> {
         head: R::Head,
         body: InboundBody,
         call: &CallState,
-    ) -> Result<PreparedRequest<R>, PrepareError> {
+    ) -> Result<PreparedRequest<R>, PrepareError<R::Head>> {
         self.prepare_request(head, body, call)
     }
 
-    fn authorize_request(
+    fn authorize_request<R: OutboundRequest>(
         &self,
-        request: Request<InboundBody>,
+        request: InboundRequest<R::Head>,
+        message: &McpMessage,
         call: &CallState,
         record: &mut Record,
-    ) -> Result<(Permit, ForwardRequest, BodyAction), Unprepared> {
-        let (head, body) = request.into_parts();
-        let (permit, forward) = self.authorize(head, body, call, record)?;
+    ) -> Result<(Permit, ForwardRequest<R>, BodyAction), Unprepared<R::Head>> {
+        let (permit, forward) = self.authorize(request, Some(message), call, record)?;
         Ok((permit, forward, BodyAction::Pass))
     }
 

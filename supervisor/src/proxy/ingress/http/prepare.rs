@@ -5,6 +5,7 @@ use std::rc::Rc;
 use http::uri::Scheme;
 use http::{Version, header};
 use nova_audit::{DetailCode, Reason};
+use nova_engine::input::McpMessage;
 use nova_model::host::Authority;
 
 use super::Connection;
@@ -20,8 +21,8 @@ use crate::protocol::message::{Headers, Message, RequestParts};
 use crate::protocol::preamble::{CALL_ID, parse_call_id};
 use crate::proxy::copy::ForwardRequest;
 use crate::proxy::serve::{
-    CallState, DeferredRequest, ParsedAuthority, PrepareError, PreparedRequest, Unprepared, body_rules, check_fields,
-    is_websocket_upgrade, method_override, request_input, rewrite_target,
+    CallState, DeferredRequest, InboundRequest, ParsedAuthority, PrepareError, PreparedRequest, Unprepared, body_rules,
+    check_fields, is_websocket_upgrade, method_override, request_input, rewrite_target,
 };
 
 impl Connection<'_> {
@@ -32,8 +33,8 @@ impl Connection<'_> {
         head: R::Head,
         body: InboundBody,
         call: &CallState,
-    ) -> Result<PreparedRequest<R>, PrepareError> {
-        let mut record = call.take_record().unwrap_or_else(|| self.open_record());
+    ) -> Result<PreparedRequest<R>, PrepareError<R::Head>> {
+        let mut record = self.open_record();
         record.set_trace_id(head.headers());
 
         let is_from_supervisor = self.hello.as_ref().is_some_and(|hello| hello.forwards_requests);
@@ -44,7 +45,7 @@ impl Connection<'_> {
 
         let error_format = ErrorFormat::from_headers(head.headers());
         let expects_continue = headers::expects_continue(head.headers());
-        match self.authorize(head, body, call, &mut record) {
+        match self.authorize(Message { head, body }, None, call, &mut record) {
             Ok((permit, forward)) => {
                 let body = BodyAction::Pass;
                 Ok(PreparedRequest { permit, forward, body, record, error_format, expects_continue, summary: None })
@@ -52,7 +53,6 @@ impl Connection<'_> {
             Err(Unprepared::NeedsMessage(request)) => {
                 Err(PrepareError::Deferred(DeferredRequest::new(request, record, expects_continue, None)))
             }
-            Err(Unprepared::NeedsHyper) => Err(call.hand_over(record)),
             Err(Unprepared::Denied(reason)) => {
                 record.deny(reason);
                 let response = error_response(&mut record, reason, None, error_format);
@@ -63,11 +63,12 @@ impl Connection<'_> {
 
     pub(super) fn authorize<R: OutboundRequest>(
         &self,
-        mut head: R::Head,
-        body: InboundBody,
+        request: InboundRequest<R::Head>,
+        message: Option<&McpMessage>,
         call: &CallState,
         record: &mut Record,
-    ) -> Result<(Permit, ForwardRequest<R>), Unprepared> {
+    ) -> Result<(Permit, ForwardRequest<R>), Unprepared<R::Head>> {
+        let Message { mut head, body } = request;
         record.set_request(head.method().as_str(), "");
         record.measure_head(&head);
         check_fields(&head, &body, &self.limits.request_head, record)?;
@@ -83,7 +84,7 @@ impl Connection<'_> {
         let is_upgrade = self.protocol == UpstreamProtocol::Http1 && is_websocket_upgrade(&head);
         let method_override = method_override(&head, record)?;
         headers::strip_request_headers_except(head.headers_mut(), self.origin.trusted_headers());
-        let input = request_input(self.connect_permit.input(), &head, method_override, &path, is_upgrade);
+        let input = request_input(self.connect_permit.input(), &head, method_override, &path, is_upgrade, message);
 
         if is_upgrade {
             headers::set_websocket(head.headers_mut());
