@@ -1,4 +1,4 @@
-//! Lingering close (RFC 9112, section 9.6): write the final response, shut down the write half, then briefly discard
+//! Lingering close (RFC 9112, section 9.6): write the final response, shut down the write half, then discard
 //! input.
 //!
 //! Closing with unread data would reset the connection, which can destroy the response in flight.
@@ -15,9 +15,16 @@ use crate::deadline::LazyTimer;
 
 /// Timeout for writing the final response and shutting down the write half.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time and byte limits for discarding the peer's remaining input.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-const MAX_DRAIN_BYTES: usize = 8 * 1024 * 1024;
+const SHORT_DRAIN: DrainLimits = DrainLimits { time: Duration::from_secs(1), bytes: 8 * 1024 * 1024 };
+/// The time is the default of nginx's `lingering_time`.
+const LONG_DRAIN: DrainLimits = DrainLimits { time: Duration::from_secs(30), bytes: usize::MAX };
+
+/// Limits for discarding the peer's remaining input.
+#[derive(Debug, Clone, Copy)]
+struct DrainLimits {
+    time: Duration,
+    bytes: usize,
+}
 
 #[derive(Debug)]
 enum CloseState {
@@ -31,19 +38,24 @@ enum CloseState {
 #[derive(Debug)]
 pub(crate) struct LingeringClose {
     state: CloseState,
-    should_drain: bool,
+    drain: Option<DrainLimits>,
     deadline: LazyTimer,
 }
 
 impl LingeringClose {
     /// Starts by writing `response`, which may be empty.
     pub(crate) fn with_response(response: Bytes) -> Self {
-        Self { state: CloseState::WriteResponse(response), should_drain: true, ..Self::shutdown_only() }
+        Self { state: CloseState::WriteResponse(response), drain: Some(SHORT_DRAIN), ..Self::shutdown_only() }
+    }
+
+    /// Waits much longer for the peer to finish sending.
+    pub(crate) fn after_allowed_upload() -> Self {
+        Self { drain: Some(LONG_DRAIN), ..Self::shutdown_only() }
     }
 
     /// Only shuts down the write half. For use when there is no unread input.
     pub(crate) fn shutdown_only() -> Self {
-        Self { state: CloseState::Shutdown, should_drain: false, deadline: LazyTimer::default() }
+        Self { state: CloseState::Shutdown, drain: None, deadline: LazyTimer::default() }
     }
 
     /// Drives the close. Fails with the stream's I/O error, or with `TimedOut` if the peer stops reading.
@@ -81,8 +93,12 @@ impl LingeringClose {
                 CloseState::Shutdown => {
                     ready!(Pin::new(&mut *stream).poll_shutdown(cx))?;
                     self.deadline.stop();
-                    self.deadline.start(DRAIN_TIMEOUT);
-                    self.state = if self.should_drain { CloseState::Drain(MAX_DRAIN_BYTES) } else { CloseState::Done };
+                    self.state = CloseState::Done;
+
+                    if let Some(DrainLimits { time, bytes }) = self.drain {
+                        self.deadline.start(time);
+                        self.state = CloseState::Drain(bytes);
+                    }
                 }
                 CloseState::Drain(remaining) => {
                     ready!(poll_drain(stream, cx, remaining, &mut self.deadline));

@@ -13,12 +13,13 @@ struct HandleState {
     unusable: AtomicBool,
     awaits_request_body: AtomicBool,
     is_idle: AtomicBool,
+    lingers_long: AtomicBool,
     write_count: AtomicU32,
     diagnostic: OnceLock<RejectionDiagnostic>,
     decision_id: OnceLock<String>,
 }
 
-/// A cheaply cloneable, read-only view of a [`super::io::ValidatedIo`].
+/// A cheaply cloneable view of a [`super::io::ValidatedIo`].
 #[derive(Debug, Clone, Default)]
 pub struct ValidatorHandle(Arc<HandleState>);
 
@@ -69,6 +70,16 @@ impl ValidatorHandle {
     #[inline]
     pub(crate) fn set_idle(&self, is_idle: bool) {
         self.0.is_idle.store(is_idle, Relaxed);
+    }
+
+    /// Lets a client finish sending its body before the connection closes, as it could without a proxy. Many clients
+    /// read no response before that. Call this only for a request that was allowed.
+    pub fn extend_lingering_close(&self) {
+        self.0.lingers_long.store(true, Relaxed);
+    }
+
+    pub(crate) fn lingers_long(&self) -> bool {
+        self.0.lingers_long.load(Relaxed)
     }
 
     /// Returns the number of writes to the peer. If it is unchanged, nothing new has been sent.

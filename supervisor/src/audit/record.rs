@@ -108,9 +108,14 @@ impl Record {
     }
 
     /// Marks the call as having reached the upstream.
-    pub(crate) fn into_sent(mut self) -> SentRecord {
+    pub(crate) fn mark_sent(&mut self) {
         self.allow();
         self.entry.may_report_refusal = false;
+    }
+
+    /// Like [`Self::mark_sent`], and rules out a later denial.
+    pub(crate) fn into_sent(mut self) -> SentRecord {
+        self.mark_sent();
         SentRecord(self.entry)
     }
 

@@ -10,6 +10,7 @@
 pub(crate) mod body;
 mod close_watcher;
 pub(crate) mod direct;
+mod exchange;
 mod interim;
 mod limits;
 mod registry;
@@ -35,6 +36,7 @@ use crate::endpoint::{Admission, Endpoint, EndpointSpec};
 use crate::net::stream::PrefixedStream;
 
 pub use close_watcher::{CloseWatcher, ConnectionEvent, PeerWatcher, until_close_deadline, until_closed};
+pub(crate) use exchange::{Exchange, InFlight};
 pub use interim::InterimResponses;
 pub use limits::HttpLimits;
 pub use registry::{ConnectionInfo, ConnectionRegistry, RegistrationGuard};

@@ -55,7 +55,7 @@ enum Driver {
 
 struct HyperDriver {
     sender: SendRequest<RequestBody>,
-    /// Makes the task return its stream.
+    /// Makes the task return its stream. If it is dropped, the task closes the stream.
     stop: oneshot::Sender<()>,
     task: JoinHandle<Option<Parts<HyperIo>>>,
 }
@@ -181,7 +181,7 @@ impl Http1Connection {
     }
 }
 
-/// Drives hyper until its sender is dropped, the upstream closes, or its certificate is no longer trusted. Returns the
+/// Drives hyper until its [`HyperDriver`] is dropped, the upstream closes, or its certificate is no longer trusted. Returns the
 /// stream after an upgrade, or once `stopped` asks for it.
 async fn run_hyper(
     mut connection: http1::Connection<HyperIo, RequestBody>,
@@ -197,7 +197,8 @@ async fn run_hyper(
             Some(connection.into_parts()).filter(|parts| parts.io.inner().is_upgraded())
         }
         () = until_distrusted(callee.as_deref()) => None,
-        Ok(()) = stopped => Some(connection.into_parts()),
+        // On its own, hyper would go on writing a request whose exchange has ended.
+        stop = stopped => stop.ok().map(|()| connection.into_parts()),
     }
 }
 

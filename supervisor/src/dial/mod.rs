@@ -73,7 +73,7 @@ pub use self::key::PoolKey;
 pub use self::parent::{ParentProxies, ParentProxy, ParentProxyError};
 pub use self::ping::PendingPing;
 pub(crate) use self::pool::SessionPools;
-pub use self::pool::{ConnectionRequirements, Pool, PooledUpstream, Pools};
+pub use self::pool::{ConnectionRequirements, OpenedUpstream, Pool, PooledUpstream, Pools};
 pub use self::protocol::UpstreamProtocol;
 pub(crate) use self::udp::UdpUpstream;
 

@@ -137,7 +137,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ValidatedIo<S> {
         }
     }
 
-    /// Returns a read-only handle for the services behind the validator.
+    /// Returns a handle for the services behind the validator.
     pub fn handle(&self) -> ValidatorHandle {
         self.handle.clone()
     }

@@ -284,8 +284,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ValidatedIo<S> {
         this.set_close_delimited(false);
         this.handle.set_idle(false);
         let still_sending = this.is_client_still_sending();
-        let closing = this.closing.get_or_insert_with(|| {
-            if still_sending { LingeringClose::with_response(Bytes::new()) } else { LingeringClose::shutdown_only() }
+        let closing = this.closing.get_or_insert_with(|| match (still_sending, this.handle.lingers_long()) {
+            (true, true) => LingeringClose::after_allowed_upload(),
+            (true, false) => LingeringClose::with_response(Bytes::new()),
+            (false, _) => LingeringClose::shutdown_only(),
         });
         closing.poll(&mut this.inner, cx)
     }

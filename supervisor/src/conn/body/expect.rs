@@ -14,8 +14,6 @@ use std::time::Duration;
 use futures_util::task::AtomicWaker;
 use nova_framing::deadline::LazyTimer;
 
-use super::BodyError;
-
 /// How long to wait for a 100 response before sending the body anyway. RFC 9110, section 10.1.1 leaves this time
 /// unspecified.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -23,8 +21,6 @@ const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 const WAITING: u8 = 0;
 const RELEASED: u8 = 1;
 const REJECTED: u8 = 2;
-const RESPONDED: u8 = 3;
-const ABANDONED: u8 = 4;
 
 /// A signal that releases a held request body. It is `Send` because hyper requires that of the response callback that
 /// shares it.
@@ -45,13 +41,7 @@ impl ContinueSignal {
 
     /// Records a final response. If it is a rejection, a body that is still held is never sent.
     pub(super) fn on_final_response(&self, is_rejection: bool) {
-        self.transition(WAITING, if is_rejection { REJECTED } else { RESPONDED });
-    }
-
-    /// Ends the exchange once the response is complete.
-    pub(super) fn abandon(&self) {
-        self.transition(REJECTED, ABANDONED);
-        self.transition(RESPONDED, ABANDONED);
+        self.transition(WAITING, if is_rejection { REJECTED } else { RELEASED });
     }
 
     fn transition(&self, from: u8, to: u8) {
@@ -72,20 +62,18 @@ impl ContinueWaiter {
         Self { signal, timer: LazyTimer::default() }
     }
 
-    /// Resolves when the body may be sent, or with an error when it no longer may. Poll this until the first chunk has
-    /// arrived.
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BodyError>> {
+    /// Resolves when the body may be sent. Poll this until the first chunk has arrived.
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.signal.0.waker.register(cx.waker());
         match self.signal.0.state.load(Ordering::Acquire) {
             WAITING => {
                 self.timer.start(CONTINUE_TIMEOUT);
                 ready!(self.timer.poll(cx));
                 self.signal.release();
-                Poll::Ready(Ok(()))
+                Poll::Ready(())
             }
-            RELEASED | RESPONDED => Poll::Ready(Ok(())),
-            REJECTED => Poll::Pending,
-            _ => Poll::Ready(Err(BodyError::client_aborted(None))),
+            RELEASED => Poll::Ready(()),
+            _ => Poll::Pending,
         }
     }
 }

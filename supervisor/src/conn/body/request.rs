@@ -28,9 +28,6 @@ use crate::protocol::headers::strip_trailers;
 /// How long an oversized body is read and discarded. Most clients read no response until they have sent all of it.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A callback that receives the number of bytes forwarded.
-type CloseCallback = Box<dyn FnOnce(u64)>;
-
 /// Progress of a request body, shared with the task that awaits the response.
 #[derive(Default)]
 pub(crate) struct RequestBodyMeter {
@@ -42,9 +39,8 @@ pub(crate) struct RequestBodyMeter {
     last_progress: Cell<Option<Instant>>,
     rejection: Cell<Option<RejectReason>>,
     continue_signal: OnceCell<ContinueSignal>,
-    /// Whether the body still exists, so that more of it may be forwarded.
-    is_open: Cell<bool>,
-    on_close: Cell<Option<CloseCallback>>,
+    /// Whether the exchange has ended.
+    is_closed: Cell<bool>,
 }
 
 impl RequestBodyMeter {
@@ -60,21 +56,10 @@ impl RequestBodyMeter {
         self.continue_signal.get().cloned()
     }
 
-    /// Records that the response has ended, so a body that is still withheld is never sent.
-    pub(super) fn on_response_end(&self) {
-        if let Some(signal) = self.continue_signal.get() {
-            signal.abandon();
-        }
-    }
-
-    /// Returns whether more of the body may be forwarded.
-    pub(super) fn is_uploading(&self) -> bool {
-        self.is_open.get() && !self.is_done() && !self.is_aborted()
-    }
-
-    /// Sets the callback for the end of a body that [is uploading](Self::is_uploading).
-    pub(super) fn on_close(&self, callback: CloseCallback) {
-        self.on_close.set(Some(callback));
+    /// Makes the body fail instead of yielding more, and returns the final value of [`Self::bytes`].
+    pub(in crate::conn) fn close(&self) -> u64 {
+        self.is_closed.set(true);
+        self.bytes()
     }
 
     /// Returns whether the entire body has been forwarded.
@@ -296,8 +281,6 @@ impl RequestBody {
     }
 
     fn metered(inner: InboundBody, meter: &Rc<RequestBodyMeter>, rules: Option<BodyRules>) -> Self {
-        meter.is_open.set(true);
-
         let meter = Rc::clone(meter);
         let paced = PacedBody::new(rules);
         let body = MeteredBody { inner, meter, paced, signer: None, continue_wait: None, keeps_trailers: true };
@@ -407,11 +390,12 @@ impl MeteredBody {
     }
 
     fn poll_unsigned(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        if let Some(continue_wait) = &mut self.continue_wait
-            && let Err(error) = ready!(continue_wait.poll(cx))
-        {
-            self.meter.aborted.set(true);
-            return Poll::Ready(Some(Err(error)));
+        if self.meter.is_closed.get() {
+            return Poll::Ready(Some(Err(BodyError::client_aborted(None))));
+        }
+
+        if let Some(continue_wait) = &mut self.continue_wait {
+            ready!(continue_wait.poll(cx));
         }
 
         let mut frame = ready!(self.paced.poll(cx, |cx| self.inner.poll_frame(cx), || BodyError::TimedOut));
@@ -445,15 +429,6 @@ impl MeteredBody {
         self.meter.done.set(finished && !failed);
         self.meter.aborted.set(failed);
         Poll::Ready(frame)
-    }
-}
-
-impl Drop for MeteredBody {
-    fn drop(&mut self) {
-        self.meter.is_open.set(false);
-        if let Some(callback) = self.meter.on_close.take() {
-            callback(self.meter.bytes());
-        }
     }
 }
 
@@ -493,5 +468,20 @@ impl Body for RequestBody {
                 total.map_or_else(SizeHint::default, SizeHint::with_exact)
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn closed_body_yields_no_data() {
+        let meter = Rc::<RequestBodyMeter>::default();
+        let mut body = RequestBody::metered(InboundBody::Buffered(Bytes::from_static(b"late"), None), &meter, None);
+        meter.close();
+
+        assert!(!body.is_end_stream(), "the upstream must not take the request for complete");
+        assert!(body.frame().await.unwrap().is_err());
     }
 }

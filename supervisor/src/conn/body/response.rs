@@ -1,8 +1,7 @@
 //! Response bodies as sent to clients.
 
-use std::cell::Cell;
+use std::cell::RefMut;
 use std::pin::Pin;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -14,73 +13,13 @@ use hyper::body::{Body, Frame, SizeHint};
 use nova_audit::{DetailCode, Reason};
 use nova_framing::{InsertQueue, MessageLimits, check_trailers};
 
-use super::{BodyError, RequestBodyMeter, Upload, UpstreamBody, is_out_of_memory};
-use crate::audit::SentRecord;
+use super::{BodyError, Upload, UpstreamBody, is_out_of_memory};
+use crate::audit::Record;
 use crate::cause::log_cause;
-use crate::conn::interim::InterimResponses;
-use crate::conn::limits::{BodyRules, PacedBody};
-use crate::conn::timer::ConnectionTimer;
+use crate::conn::Exchange;
+use crate::conn::limits::PacedBody;
 use crate::credentials::{EchoError, EchoScanner, Secret};
 use crate::protocol::headers::strip_trailers;
-
-/// The state of a connection's current exchange, shared between the connection and its bodies.
-#[derive(Default)]
-pub(crate) struct InFlight {
-    active: Cell<bool>,
-    /// Number of exchanges started so far.
-    exchanges: Cell<u64>,
-    abort_reason: Cell<Option<Reason>>,
-    response_rules: Option<BodyRules>,
-    interims: InterimResponses,
-    pub(crate) timer: ConnectionTimer,
-}
-
-impl InFlight {
-    /// Creates the state for a connection whose response bodies are subject to `rules`.
-    pub(crate) fn with_response_rules(rules: BodyRules) -> Self {
-        Self { response_rules: Some(rules), ..Self::default() }
-    }
-
-    /// Returns how long the upstream may take to send response headers.
-    pub(crate) fn response_timeout(&self) -> Duration {
-        self.response_rules.as_ref().and_then(BodyRules::timeout).unwrap_or(Duration::MAX)
-    }
-
-    pub(crate) fn start(&self) {
-        self.active.set(true);
-        self.exchanges.update(|count| count + 1);
-        self.interims.reset();
-    }
-
-    /// Returns the interim (1xx) responses of the current exchange.
-    pub(crate) fn interims(&self) -> &InterimResponses {
-        &self.interims
-    }
-
-    /// Marks the end of an exchange.
-    pub(crate) fn end(&self) {
-        self.active.set(false);
-    }
-
-    /// Returns whether an exchange is still in progress.
-    pub(crate) fn is_active(&self) -> bool {
-        self.active.get()
-    }
-
-    /// Records that the connection is about to be aborted for `reason`.
-    pub(crate) fn abort(&self, reason: Reason) {
-        self.abort_reason.set(Some(reason));
-    }
-
-    pub(crate) fn is_aborted(&self) -> bool {
-        self.abort_reason.get().is_some()
-    }
-
-    /// Returns why the exchange was aborted, unless its own connection closed or was reset.
-    pub(crate) fn aborted_by(&self) -> Option<Reason> {
-        self.abort_reason.get().filter(|reason| !matches!(reason, Reason::Done | Reason::Reset))
-    }
-}
 
 /// How long to wait for the end of the stream after a complete response body.
 const END_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
@@ -107,19 +46,15 @@ pub(crate) enum ResponseBody {
     Text(Full<Bytes>),
 }
 
-/// A response body being forwarded to the client. Owns the request's audit record and the upstream connection.
+/// A response body being forwarded to the client. Owns the exchange and the upstream connection.
 pub(crate) struct ForwardedBody {
     /// `None` once only the end of the stream is outstanding.
     inner: Option<UpstreamBody>,
     /// Whether the client receives only the response head.
     is_bodiless: bool,
-    /// Whether the upstream uses HTTP/1, where an upload can outlast the response indefinitely.
-    is_http1: bool,
-    request: Rc<RequestBodyMeter>,
-    bytes: u64,
-    record: Option<SentRecord>,
+    /// `None` once the response is complete or has failed.
+    exchange: Option<Exchange>,
     upstream: Option<Box<dyn ReturnToPool>>,
-    in_flight: Rc<InFlight>,
     paced: PacedBody,
     /// Whether the body length is hidden from hyper.
     hide_length: bool,
@@ -136,27 +71,20 @@ pub(crate) struct ForwardedBody {
 }
 
 impl ForwardedBody {
-    /// Wraps an upstream body. `in_flight` is notified when the body ends, and supplies the reason if the connection is
-    /// aborted. The body fails if it contains `secret`.
+    /// Wraps an upstream body, whose end also ends `exchange`. The body fails if it contains `secret`.
     pub(crate) fn new(
         inner: UpstreamBody,
         is_bodiless: bool,
-        request: Rc<RequestBodyMeter>,
-        record: SentRecord,
+        exchange: Exchange,
         upstream: Box<dyn ReturnToPool>,
-        in_flight: Rc<InFlight>,
         secret: Option<Arc<Secret>>,
     ) -> Box<Self> {
-        let paced = PacedBody::new(in_flight.response_rules.clone());
+        let paced = PacedBody::new(exchange.in_flight().response_rules().cloned());
         Box::new(Self {
-            is_http1: !matches!(inner, UpstreamBody::Http2(_)),
             inner: Some(inner),
             is_bodiless,
-            request,
-            bytes: 0,
-            record: Some(record),
+            exchange: Some(exchange),
             upstream: Some(upstream),
-            in_flight,
             paced,
             hide_length: false,
             omits_trailers: false,
@@ -165,6 +93,14 @@ impl ForwardedBody {
             trailer_sink: None,
             deferred_error: None,
         })
+    }
+
+    fn record(&self) -> Option<RefMut<'_, Record>> {
+        self.exchange.as_ref().map(Exchange::record)
+    }
+
+    fn is_uploading(&self) -> bool {
+        self.exchange.as_ref().is_some_and(|exchange| !exchange.request().is_done())
     }
 
     fn is_finished(&self) -> bool {
@@ -222,7 +158,7 @@ impl ForwardedBody {
             (_, None) => (Reason::UpstreamClosed, None),
         };
 
-        if let Some(record) = &mut self.record {
+        if let Some(mut record) = self.record() {
             // The body is polled outside of the request's future.
             record.span().in_scope(|| log_cause!(error, "response body failed"));
             record.fail(reason);
@@ -287,60 +223,42 @@ impl ForwardedBody {
         }
     }
 
+    /// Ends the exchange.
     fn finish(&mut self, close: Reason) {
-        let Some(mut record) = self.record.take() else { return };
-        self.request.on_response_end();
-        record.add_bytes(0, self.bytes);
-        record.set_close_reason(close);
+        let is_uploading = self.is_uploading();
+        let Some(exchange) = self.exchange.take() else { return };
+        exchange.end().set_close_reason(close);
 
-        if close == Reason::Done && self.is_http1 && self.request.is_uploading() {
-            return self.finish_with_upload(record);
+        if is_uploading {
+            // This closes the connection or resets the stream, so the upstream sees that its request is incomplete.
+            self.inner = None;
+            self.upstream = None;
         }
 
-        self.in_flight.end();
-        record.add_bytes(self.request.bytes(), 0);
-
-        // If the response finished before the request, unsent request bytes remain and the connection cannot be reused.
         if close == Reason::Done
-            && self.request.is_done()
             && let Some(upstream) = self.upstream.take()
         {
             upstream.return_to_pool();
         }
-    }
-
-    /// Keeps the exchange open until its request ends. Otherwise a server that responds at once would receive a body
-    /// that is neither counted nor revocable.
-    fn finish_with_upload(&self, mut record: SentRecord) {
-        let in_flight = Rc::clone(&self.in_flight);
-        let exchange = in_flight.exchanges.get();
-
-        self.request.on_close(Box::new(move |bytes| {
-            record.add_bytes(bytes, 0);
-            record.set_close_reason(in_flight.aborted_by().unwrap_or(Reason::Done));
-
-            // hyper can start the next request before it has forwarded the end of this one.
-            if in_flight.exchanges.get() == exchange {
-                in_flight.end();
-            }
-        }));
     }
 }
 
 impl Drop for ForwardedBody {
     fn drop(&mut self) {
         if self.is_complete() {
-            self.drain_end_of_stream();
-            return self.finish(Reason::Done);
+            if !self.is_uploading() {
+                self.drain_end_of_stream();
+            }
+            self.finish(Reason::Done);
+        } else if let Some(exchange) = &self.exchange {
+            self.finish(exchange.in_flight().incomplete_reason());
         }
-        // The response is incomplete, so it counts as aborted even if the connection closed cleanly.
-        let reason = self.in_flight.abort_reason.get().filter(|reason| *reason != Reason::Done);
-        self.finish(reason.unwrap_or(Reason::Aborted));
     }
 }
 
 impl ResponseBody {
-    /// Takes the request of a direct exchange, if that is still being sent. The caller must continue it.
+    /// Takes the request of a direct exchange, if that is still being sent. The caller must continue it until
+    /// this body has ended.
     pub(crate) fn take_upload(&mut self) -> Option<Upload> {
         let Self::Forwarded(forwarded) = self else { return None };
         forwarded.inner.as_mut()?.take_upload()
@@ -392,7 +310,7 @@ impl Body for ResponseBody {
             Some(Ok(data)) => {
                 if let Some(trailers) = data.trailers_mut() {
                     strip_trailers(trailers);
-                    if let Some(record) = &mut forwarded.record {
+                    if let Some(mut record) = forwarded.record() {
                         record.read_grpc_status(trailers);
                     }
 
@@ -403,7 +321,10 @@ impl Body for ResponseBody {
                     }
                 }
 
-                forwarded.bytes += data.data_ref().map_or(0, Bytes::len) as u64;
+                if let Some(mut record) = forwarded.record() {
+                    record.add_bytes(0, data.data_ref().map_or(0, Bytes::len) as u64);
+                }
+
                 // hyper does not poll a body after its trailers.
                 if forwarded.is_finished() || data.is_trailers() {
                     forwarded.finish(Reason::Done);

@@ -16,7 +16,7 @@ pub(crate) enum Upload {
     Http2(LocalBoxFuture<'static, ()>),
 }
 
-/// A request that is being written to an HTTP/1 upstream. This can outlast the response, since servers may respond first.
+/// A request that is being written to an HTTP/1 upstream.
 pub(crate) struct DirectUpload {
     upstream: Rc<DirectConnection>,
     body: Option<RequestBody>,
@@ -28,14 +28,6 @@ impl Upload {
         match self {
             Self::Http1(upload) => upload.poll(cx),
             Self::Http2(upload) => upload.as_mut().poll(cx),
-        }
-    }
-
-    /// Like [`Self::poll`], once the response is complete.
-    pub(crate) fn poll_after_response(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        match self {
-            Self::Http1(upload) => upload.poll_after_response(cx),
-            Self::Http2(_) => Poll::Ready(()),
         }
     }
 }
@@ -56,13 +48,5 @@ impl DirectUpload {
         }
 
         Poll::Ready(())
-    }
-
-    /// Like [`Self::poll`], once the response is complete. Also resolves if the upstream closes the connection.
-    pub(crate) fn poll_after_response(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        match self.upstream.with(|connection| connection.poll_closed(cx)) {
-            Ok(Poll::Pending) => self.poll(cx),
-            Ok(Poll::Ready(())) | Err(_) => Poll::Ready(()),
-        }
     }
 }

@@ -2,7 +2,6 @@
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
@@ -16,10 +15,6 @@ use tracing::Instrument;
 use super::{BodyError, DirectUpload, Upload, content_length};
 use crate::conn::direct::DirectBody;
 use crate::limits::memory;
-
-/// How long a request body may keep uploading after the response has ended. Otherwise a server that never reads it
-/// would hold it open forever.
-const UPLOAD_LINGER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An upstream response body, over either HTTP version.
 pub(crate) enum UpstreamBody {
@@ -38,35 +33,10 @@ pub(crate) struct H2ResponseBody {
     remaining: Option<u64>,
     /// The unsent rest of the request, until it is taken or moves to `upload_task`.
     upload: Option<LocalBoxFuture<'static, ()>>,
-    upload_task: UploadTask,
+    /// Aborted on drop.
+    upload_task: Option<JoinHandle<()>>,
     /// Tracks whether the peer sent `END_STREAM`, which h2 forgets if a reset follows.
     streams: OpenedStreams,
-}
-
-/// The task that sends the request body.
-///
-/// It is aborted with the exchange, or after a grace period if the response was complete, because some servers respond
-/// first and keep reading.
-#[derive(Default)]
-struct UploadTask(Option<JoinHandle<()>>);
-
-impl UploadTask {
-    /// Lets the upload continue for `UPLOAD_LINGER_TIMEOUT`.
-    fn linger(mut self) {
-        let Some(task) = self.0.take().filter(|task| !task.is_finished()) else { return };
-        tokio::task::spawn_local(async move {
-            tokio::time::sleep(UPLOAD_LINGER_TIMEOUT).await;
-            task.abort();
-        });
-    }
-}
-
-impl Drop for UploadTask {
-    fn drop(&mut self) {
-        if let Some(task) = &self.0 {
-            task.abort();
-        }
-    }
 }
 
 impl H2ResponseBody {
@@ -77,8 +47,7 @@ impl H2ResponseBody {
         streams: OpenedStreams,
     ) -> Self {
         let remaining = content_length(headers);
-        let upload_task = UploadTask::default();
-        Self { stream, data_done: false, is_complete: false, remaining, upload, upload_task, streams }
+        Self { stream, data_done: false, is_complete: false, remaining, upload, upload_task: None, streams }
     }
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
@@ -115,9 +84,8 @@ impl H2ResponseBody {
 
 impl Drop for H2ResponseBody {
     fn drop(&mut self) {
-        let upload = std::mem::take(&mut self.upload_task);
-        if self.is_complete || self.stream.is_end_stream() {
-            upload.linger();
+        if let Some(task) = &self.upload_task {
+            task.abort();
         }
         self.streams.forget(self.stream.stream_id().as_u32());
     }
@@ -139,7 +107,7 @@ impl UpstreamBody {
         let Some(upload) = body.upload.take() else { return };
 
         let task = tokio::task::spawn_local(memory::with_current_account(upload.in_current_span()));
-        body.upload_task = UploadTask(Some(task));
+        body.upload_task = Some(task);
     }
 }
 

@@ -10,14 +10,14 @@ use hyper::body::Body;
 use nova_audit::{DetailCode, Reason, SkipAction};
 use nova_framing::{MessageLimits, RejectReason, check_response};
 
-use crate::audit::{AttemptRecord, Entry, Record, SentRecord};
-use crate::conn::InterimResponses;
-use crate::conn::body::{ForwardedBody, InFlight, RequestBodyMeter, ResponseBody, is_bodiless};
+use crate::audit::{AttemptRecord, Entry, Record};
+use crate::conn::body::{ForwardedBody, RequestBodyMeter, ResponseBody, is_bodiless};
 use crate::conn::reply::{DECISION_ID, decision_id_header};
+use crate::conn::{Exchange, InterimResponses};
 use crate::credentials::Secret;
 use crate::dial::{
-    Attempt, ConnectionRequirements, HttpUpstream, InterimHandler, OutboundRequest, Pool, PooledUpstream,
-    ResponseTimeout, Selection, SendError, SendMarker, UpstreamResponse, send,
+    Attempt, ConnectionRequirements, HttpUpstream, InterimHandler, OpenedUpstream, OutboundRequest, Pool,
+    PooledUpstream, ResponseTimeout, Selection, SendError, SendMarker, UpstreamResponse, send,
 };
 use crate::endpoint::quota::UpstreamQuota;
 use crate::limits::dial_queue::Ticket;
@@ -37,8 +37,6 @@ pub(crate) struct ForwardRequest<R> {
     pub pool: Rc<Pool>,
     /// Limits the upstream connections that the client's connection may open.
     pub quota: Rc<UpstreamQuota>,
-    /// In-flight request state of the client's connection.
-    pub in_flight: Rc<InFlight>,
     /// The secret injected into the request, which must not appear in the response.
     pub secret: Option<Arc<Secret>>,
 }
@@ -47,21 +45,18 @@ pub(crate) struct ForwardRequest<R> {
 pub(crate) struct SwitchedUpstream {
     /// Includes any bytes read after the 101.
     pub stream: PrefixedStream,
-    /// The handshake's record, which is still open.
-    pub record: SentRecord,
+    /// The handshake, which lasts until the client's connection has switched too.
+    pub exchange: Exchange,
 }
 
 /// Drop guard held while awaiting the response. If the exchange is aborted or the client disconnects, it notes that in
 /// the audit record.
 struct PendingGuard<'a> {
-    record: &'a mut Record,
-    in_flight: &'a InFlight,
+    exchange: &'a Exchange,
     /// Tracks whether the request was sent on the current connection.
     marker: Option<SendMarker>,
     /// Whether the request was sent on an earlier connection and may have been processed.
     was_sent: bool,
-    /// Counts the body bytes sent. `None` once the wait is over.
-    meter: Option<&'a RequestBodyMeter>,
 }
 
 impl PendingGuard<'_> {
@@ -78,8 +73,8 @@ impl PendingGuard<'_> {
 
 impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
-        self.record.add_bytes(self.meter.map_or(0, RequestBodyMeter::bytes), 0);
-        self.record.abort(self.was_sent(), self.in_flight.aborted_by().unwrap_or(Reason::Aborted));
+        let reason = self.exchange.in_flight().aborted_by().unwrap_or(Reason::Aborted);
+        self.exchange.record().abort(self.was_sent(), reason);
     }
 }
 
@@ -90,26 +85,17 @@ impl Drop for PendingGuard<'_> {
 /// and the reason if there is no valid response. The record notes whether any of the request was sent.
 pub(crate) async fn forward<R: OutboundRequest>(
     forward: ForwardRequest<R>,
-    mut record: Record,
+    exchange: Exchange,
     is_websocket: bool,
     open: impl AsyncFn(&Selection, Ticket, &mut Record) -> Result<Stream, Reason>,
 ) -> Result<(Message<R::ResponseHead, ResponseBody>, Option<Box<SwitchedUpstream>>), (AttemptRecord, Reason)> {
-    let ForwardRequest { request, meter, pool, quota, in_flight, secret } = forward;
-    in_flight.start();
+    let ForwardRequest { request, meter, pool, quota, secret } = forward;
     let is_head = request.method() == Method::HEAD;
 
-    let on_interim = interim_handler(&meter, in_flight.interims(), secret.as_ref());
+    let on_interim = interim_handler(&meter, exchange.in_flight().interims(), secret.as_ref());
     let (result, was_sent) = {
-        let mut pending = PendingGuard {
-            record: &mut record,
-            in_flight: &in_flight,
-            marker: None,
-            was_sent: false,
-            meter: Some(&meter),
-        };
-
-        let result = send_with_retries(request, on_interim, &meter, &pool, &quota, &mut pending, open).await;
-        pending.meter = None;
+        let mut pending = PendingGuard { exchange: &exchange, marker: None, was_sent: false };
+        let result = send_with_retries(request, on_interim, &pool, &quota, &mut pending, open).await;
         (result, pending.was_sent())
     };
 
@@ -117,19 +103,19 @@ pub(crate) async fn forward<R: OutboundRequest>(
     meter.on_response(!result.as_ref().is_ok_and(|(response, _)| response.head.status().as_u16() < 400));
     let (Message { mut head, body }, mut upstream) = match result {
         Ok(result) => result,
-        Err(reason) => return Err(record_failure(record.after_attempt(was_sent), reason, &meter, &in_flight)),
+        Err(reason) => return Err(fail(exchange, was_sent, reason)),
     };
 
-    let mut record = record.into_sent();
-    let fail = |record, reason| Err(record_failure(AttemptRecord::Sent(record), reason, &meter, &in_flight));
-    if let Err(reason) = validate_response(&head, is_websocket, secret.as_deref(), &mut record) {
-        return fail(record, reason);
+    exchange.record().mark_sent();
+    let validated = validate_response(&head, is_websocket, secret.as_deref(), &mut exchange.record());
+    if let Err(reason) = validated {
+        return Err(fail(exchange, true, reason));
     }
 
     if head.status() == StatusCode::SWITCHING_PROTOCOLS {
         return match upstream.take_upgraded().await {
-            Some(stream) => Ok((switching_protocols(head), Some(Box::new(SwitchedUpstream { stream, record })))),
-            None => fail(record, Reason::UpstreamClosed),
+            Some(stream) => Ok((switching_protocols(head), Some(Box::new(SwitchedUpstream { stream, exchange })))),
+            None => Err(fail(exchange, true, Reason::UpstreamClosed)),
         };
     }
 
@@ -139,30 +125,26 @@ pub(crate) async fn forward<R: OutboundRequest>(
         upstream.pin_to(&quota);
     }
 
-    let id = upstream.is_supervisor_error(head.headers()).then(|| decision_id_header(&record));
+    let id = upstream.is_supervisor_error(head.headers()).then(|| decision_id_header(&exchange.record()));
     sanitize_response(&mut head, id);
-    record.read_grpc_status(head.headers());
+    exchange.record().read_grpc_status(head.headers());
 
     let upstream = PooledUpstream::new(upstream, pool);
-    let body = ForwardedBody::new(body, is_bodiless, meter, record, upstream, in_flight, secret);
+    let body = ForwardedBody::new(body, is_bodiless, exchange, upstream, secret);
     Ok((Message { head, body: ResponseBody::Forwarded(body) }, None))
 }
 
-fn record_failure(
-    mut record: AttemptRecord,
-    reason: Reason,
-    meter: &RequestBodyMeter,
-    in_flight: &InFlight,
-) -> (AttemptRecord, Reason) {
+/// Ends an exchange that has no valid response.
+fn fail(exchange: Exchange, was_sent: bool, reason: Reason) -> (AttemptRecord, Reason) {
     // A locally aborted request body is the root cause, however the upstream reacted.
+    let meter = exchange.request();
     let reason = match (meter.is_timed_out(), meter.has_bad_chunks()) {
         (true, _) => Reason::BodyTimeout,
         (_, true) => Reason::CredentialUnavailable,
         (false, false) => reason,
     };
 
-    in_flight.end();
-    record.add_bytes(meter.bytes(), 0);
+    let mut record = exchange.end().after_attempt(was_sent);
     record.set_close_reason(reason);
     (record, reason)
 }
@@ -205,12 +187,14 @@ fn interim_handler(
 async fn send_with_retries<R: OutboundRequest>(
     mut request: R,
     on_interim: impl InterimHandler,
-    meter: &RequestBodyMeter,
     pool: &Rc<Pool>,
     quota: &Rc<UpstreamQuota>,
     pending: &mut PendingGuard<'_>,
     open: impl AsyncFn(&Selection, Ticket, &mut Record) -> Result<Stream, Reason>,
 ) -> Result<(UpstreamResponse<R>, HttpUpstream), Reason> {
+    let exchange = pending.exchange;
+    let in_flight = exchange.in_flight();
+
     let non_retryable = !(request.method().is_safe() && request.body().is_end_stream());
     let mut selection = Selection::default();
     let mut newer_than = None;
@@ -219,12 +203,12 @@ async fn send_with_retries<R: OutboundRequest>(
     let mut retried = false;
     let mut downgraded = false;
     loop {
-        pool.select(&mut selection, pending.record);
+        pool.select(&mut selection, &mut exchange.record());
         let requirements = ConnectionRequirements { quota, selection: &selection, non_retryable, newer_than };
         let (mut upstream, was_idle) = match pool.checkout(requirements) {
             Some(upstream) => (upstream, true),
             // Boxed because dialing is rare, its future is large, and hyper moves every request's future.
-            None => match Box::pin(pool.open(requirements, |ticket| open(&selection, ticket, pending.record))).await {
+            None => match Box::pin(dial(pool, requirements, exchange, &open)).await {
                 Ok(opened) => (opened.upstream, opened.was_idle),
                 Err(_) if downgraded => return Err(Reason::UpstreamMalformed),
                 Err(reason @ Reason::CalleeDenied) => return Err(reason),
@@ -234,14 +218,17 @@ async fn send_with_retries<R: OutboundRequest>(
 
         // The address is not yet recorded if an earlier request opened the connection.
         if let Some(addr) = upstream.addr() {
-            pending.record.set_dialed_addr(addr);
+            exchange.record().set_dialed_addr(addr);
         }
 
         pending.start_attempt(&upstream);
-        upstream.set_call_id(request.headers_mut(), pending.record.decision_id());
+        upstream.set_call_id(request.headers_mut(), exchange.record().decision_id());
 
-        let timeout =
-            ResponseTimeout { duration: pending.in_flight.response_timeout(), meter, timer: &pending.in_flight.timer };
+        let timeout = ResponseTimeout {
+            duration: in_flight.response_timeout(),
+            meter: exchange.request(),
+            timer: &in_flight.timer,
+        };
         let attempt = Attempt { on_interim: &on_interim, timeout, limits: pool.limits(), was_idle };
         let error = match send(&mut upstream, request, &attempt).await {
             Ok(response) => return Ok((response, upstream)),
@@ -255,7 +242,7 @@ async fn send_with_retries<R: OutboundRequest>(
 
         let can_fail_over = pool.has_alternative(&selection);
         let (retry, reason, detail) = match error {
-            SendError::Failed(reason, detail) => return Err(with_detail(pending.record, reason, detail)),
+            SendError::Failed(reason, detail) => return Err(with_detail(&mut exchange.record(), reason, detail)),
             SendError::Unsent(retry) if was_idle || can_fail_over => {
                 (retry, Reason::UpstreamClosed, Some(DetailCode::Unsent))
             }
@@ -293,9 +280,23 @@ async fn send_with_retries<R: OutboundRequest>(
             return Err(reason);
         }
 
-        pending.record.add_skipped(upstream.addr(), SkipAction::Retried, reason, detail);
+        exchange.record().add_skipped(upstream.addr(), SkipAction::Retried, reason, detail);
         request = retry;
     }
+}
+
+#[expect(
+    clippy::await_holding_refcell_ref,
+    reason = "nothing else uses the record while the request has no connection"
+)]
+async fn dial(
+    pool: &Rc<Pool>,
+    requirements: ConnectionRequirements<'_>,
+    exchange: &Exchange,
+    open: &impl AsyncFn(&Selection, Ticket, &mut Record) -> Result<Stream, Reason>,
+) -> Result<OpenedUpstream, Reason> {
+    let record = &mut *exchange.record();
+    pool.open(requirements, |ticket| open(requirements.selection, ticket, record)).await
 }
 
 fn with_detail(record: &mut Record, reason: Reason, detail: Option<DetailCode>) -> Reason {

@@ -4,7 +4,6 @@ use std::cell::{Cell, Ref, RefCell};
 use std::rc::Rc;
 
 use futures_util::task::AtomicWaker;
-use http::StatusCode;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use nova_audit::Reason;
@@ -12,9 +11,10 @@ use nova_framing::io::ValidatedIo;
 use nova_framing::{RejectionDiagnostic, ValidatorHandle};
 
 use super::{ProtocolViolation, ProxySide};
-use crate::audit::{AttemptRecord, SentRecord};
+use crate::audit::{AttemptRecord, Record};
 use crate::authz::Permit;
-use crate::conn::body::{InFlight, RequestBodyMeter};
+use crate::conn::body::RequestBodyMeter;
+use crate::conn::{Exchange, InFlight};
 use crate::credentials;
 use crate::net::stream::PrefixedStream;
 
@@ -50,13 +50,13 @@ pub(super) struct PendingUpgrade {
     pub(super) client: OnUpgrade,
     pub(super) upstream: PrefixedStream,
     pub(super) permit: Permit,
-    pub(super) record: SentRecord,
+    pub(super) exchange: Exchange,
 }
 
 impl PendingUpgrade {
     /// Aborts the WebSocket before the client has received it.
-    pub(super) async fn abort(mut self, reason: Reason) {
-        self.record.set_close_reason(reason);
+    pub(super) async fn abort(self, reason: Reason) {
+        self.exchange.end().set_close_reason(reason);
         self.upstream.abort().await;
     }
 }
@@ -76,9 +76,10 @@ impl CallState {
         }
     }
 
-    /// Stores the current request's permit so that it can be re-evaluated on policy changes.
-    pub(crate) fn set_permit(&self, permit: &Permit) {
+    /// Starts an exchange. For as long as it exists, `permit` is re-evaluated on policy changes.
+    pub(super) fn start_exchange(&self, permit: &Permit, request: &Rc<RequestBodyMeter>, record: Record) -> Exchange {
         self.permit.replace(Some(permit.clone()));
+        Exchange::start(self.in_flight(), Rc::clone(request), record)
     }
 
     /// Marks the next response as the connection's last.
@@ -86,13 +87,18 @@ impl CallState {
         self.is_closing.set(true);
     }
 
-    /// Returns whether a response with `status` should carry `Connection: close`.
-    ///
-    /// A client stops sending when it sees that header, so an incomplete request body triggers it only on an
-    /// unsuccessful response.
-    pub(super) fn should_close(&self, status: StatusCode) -> bool {
-        self.is_closing.get()
-            || !status.is_success() && self.validator.as_ref().is_some_and(ValidatorHandle::awaits_request_body)
+    /// Prepares an HTTP/1 connection for an upstream's response that precedes the end of its request. The end of that
+    /// response will cut the request short, so no other can follow.
+    pub(super) fn on_early_response(&self) {
+        self.close_after_response();
+        if let Some(validator) = &self.validator {
+            validator.extend_lingering_close();
+        }
+    }
+
+    /// Returns whether the next response should carry `Connection: close`.
+    pub(super) fn should_close(&self) -> bool {
+        self.is_closing.get() || self.validator.as_ref().is_some_and(ValidatorHandle::awaits_request_body)
     }
 
     /// Stores the handle for an upgrade. Even if that is denied, hyper hands the connection over instead of closing it.
@@ -113,7 +119,7 @@ impl CallState {
         }
     }
 
-    pub(crate) fn in_flight(&self) -> Rc<InFlight> {
+    pub(super) fn in_flight(&self) -> Rc<InFlight> {
         Rc::clone(&self.in_flight)
     }
 

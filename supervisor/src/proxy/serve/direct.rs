@@ -20,7 +20,7 @@ use tokio::io::AsyncWrite;
 use tokio::time::Instant;
 
 use super::unserved::UnservedGuard;
-use super::{CallState, PrepareError, PreparedRequest, ProxySide, forward, is_last_response, mcp};
+use super::{CallState, PrepareError, PreparedRequest, ProxySide, forward, mcp};
 use crate::conn::body::{InboundBody, ResponseBody};
 use crate::conn::direct::{DirectBody, DirectConnection};
 use crate::dial::DirectRequest;
@@ -125,7 +125,7 @@ impl<'a, S: ProxySide> DirectServer<'a, S> {
 
         let is_head = head.method == Method::HEAD;
         let body = InboundBody::Direct(DirectBody::new(self.client)?);
-        let prepared = match side.prepare(head, body, self.call) {
+        let prepared = match side.prepare(head, body) {
             Ok(prepared) => Ok(prepared),
             Err(PrepareError::Denied(denial)) => Err(denial),
             Err(PrepareError::Deferred(deferred)) => {
@@ -146,8 +146,6 @@ impl<'a, S: ProxySide> DirectServer<'a, S> {
 
     /// Returns the upstream's response, or an error response if forwarding fails.
     async fn forward(&self, prepared: PreparedRequest<DirectRequest>) -> io::Result<DirectResponse> {
-        let meter = Rc::clone(&prepared.forward.meter);
-
         let mut forwarding = pin!(forward(self.side, prepared, self.call));
         let forwarding = poll_fn(|cx| {
             let polled = forwarding.as_mut().poll(cx);
@@ -155,11 +153,7 @@ impl<'a, S: ProxySide> DirectServer<'a, S> {
             polled.map_err(io::Error::other)
         });
 
-        let response = forwarding.await?;
-        if is_last_response(self.side, response.head.status, &response.body, &meter) {
-            self.call.close_after_response();
-        }
-        Ok(response)
+        forwarding.await
     }
 
     /// Writes as much of the interim responses as the client takes. The rest precedes the final response.
@@ -175,45 +169,34 @@ impl<'a, S: ProxySide> DirectServer<'a, S> {
         }
     }
 
-    /// Sends a response, and the rest of its request if the upstream has responded early. The end of a response
-    /// may be left for [`Self::serve`] to flush.
+    /// Sends a response, and meanwhile any rest of its request. The end of a response may be left for [`Self::serve`]
+    /// to flush.
     async fn respond(&self, response: DirectResponse, is_head: bool) -> io::Result<()> {
         let Message { head, mut body } = response;
         body.omit_trailers();
 
         let mut upload = body.take_upload();
-        self.queue_head(head, &body, is_head, upload.is_some())?;
+        self.queue_head(head, &body, is_head)?;
 
         let mut body = Some(body);
         let sending = poll_fn(|cx| {
             upload.take_if(|upload| upload.poll(cx).is_ready());
             let sent = self.client.poll_send(cx, &mut body);
-            if upload.is_none() && self.client.detach_flush() { Poll::Ready(Ok(())) } else { sent }
-        });
-        sending.await.inspect_err(|_| self.call.in_flight.abort(Reason::Reset))?;
 
-        if let Some(mut upload) = upload {
-            poll_fn(|cx| upload.poll_after_response(cx)).await;
-            self.client.get()?.discard_buffered_body();
-        }
-        Ok(())
+            upload.take_if(|_| body.is_none());
+            if self.client.detach_flush() { Poll::Ready(Ok(())) } else { sent }
+        });
+        sending.await.inspect_err(|_| self.call.in_flight.abort(Reason::Reset))
     }
 
-    fn queue_head(
-        &self,
-        mut head: ResponseHead,
-        body: &ResponseBody,
-        is_head: bool,
-        is_uploading: bool,
-    ) -> io::Result<()> {
+    fn queue_head(&self, mut head: ResponseHead, body: &ResponseBody, is_head: bool) -> io::Result<()> {
         let mut client = self.client.get()?;
-        if !is_uploading {
+        if matches!(body, ResponseBody::Text(_)) {
             client.discard_buffered_body();
         }
 
-        let has_unread_body = !is_uploading && client.is_reading_body();
         let is_ending = self.is_shutting_down.get() || self.side.accepted_during_drain() || !client.is_persistent();
-        if has_unread_body || is_ending || self.call.should_close(head.status) {
+        if is_ending || client.is_reading_body() || self.call.should_close() {
             head.fields_mut().insert(&header::CONNECTION, &HeaderValue::from_static("close"));
         }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use crate::conn::body::InFlight;
+use crate::conn::InFlight;
 use crate::endpoint::Endpoint;
 
 /// How long to wait for one more request after a drain begins.
@@ -75,11 +75,11 @@ mod tests {
         let in_flight = InFlight::default();
         let start = Instant::now();
         let mut shutdown = Some(GracefulShutdown::start(&endpoint, true));
-        in_flight.start();
+        in_flight.set_active(true);
 
         let respond = async {
             tokio::time::sleep(Duration::from_secs(7)).await;
-            in_flight.end();
+            in_flight.set_active(false);
         };
 
         tokio::join!(until_idle(&mut shutdown, &in_flight), respond);

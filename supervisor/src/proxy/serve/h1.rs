@@ -26,8 +26,8 @@ use super::direct::{DirectServer, Exit};
 use super::graceful::{GracefulShutdown, until_idle};
 use super::unserved::UnservedGuard;
 use super::{
-    CallState, NoResponseError, PrepareError, ProxySide, ServeOutcome, forward, is_last_response, mcp, prepare_hyper,
-    still_allows, upgrade,
+    CallState, NoResponseError, PrepareError, ProxySide, ServeOutcome, forward, mcp, prepare_hyper, still_allows,
+    upgrade,
 };
 use crate::cause::log_cause;
 use crate::conn::body::{InboundBody, ResponseBody};
@@ -334,15 +334,14 @@ pub(super) async fn handle_request<S: ProxySide>(
         call.set_client_upgrade(on_upgrade);
     }
 
-    let prepared = match prepare_hyper(side, request, call) {
+    let prepared = match prepare_hyper(side, request) {
         Ok(prepared) => Ok(prepared),
         Err(PrepareError::Denied(denial)) => Err(denial),
         Err(PrepareError::Deferred(deferred)) => Box::pin(mcp::resume(side, *deferred, call)).await?,
     };
 
-    let (mut response, is_last) = match prepared {
+    let mut response = match prepared {
         Ok(prepared) => {
-            let meter = Rc::clone(&prepared.forward.meter);
             let mut forwarding = pin!(forward(side, prepared, call));
             let response = poll_fn(|cx| {
                 let polled = forwarding.as_mut().poll(cx);
@@ -354,12 +353,11 @@ pub(super) async fn handle_request<S: ProxySide>(
             });
 
             let Message { head, body } = response.await?;
-            let is_last = is_last_response(side, head.status, &body, &meter);
-            (Response::from_parts(head, body), is_last)
+            Response::from_parts(head, body)
         }
         Err(denial) => {
             side.audit().throttle_denial(&side.spec().pod_uid).await;
-            (*denial, false)
+            *denial
         }
     };
 
@@ -367,8 +365,7 @@ pub(super) async fn handle_request<S: ProxySide>(
         forward_trailers(&mut response, inserts);
     }
 
-    let status = response.status();
-    if (is_last || call.should_close(status)) && status != StatusCode::SWITCHING_PROTOCOLS {
+    if call.should_close() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
 

@@ -54,7 +54,7 @@ pub(super) async fn resume<R: OutboundRequest>(
 
     let is_too_large = request.body.size_hint().lower() > side.spec().limits.max_buffered_body_bytes as u64;
     if is_too_large && allows_unparsed(side, &record) {
-        return Ok(authorize(side, *request, &unparsed(), record, summary, call));
+        return Ok(authorize(side, *request, &unparsed(), record, summary));
     }
 
     let Message { head, body } = *request;
@@ -63,7 +63,7 @@ pub(super) async fn resume<R: OutboundRequest>(
     record.add_bytes(meter.bytes(), 0);
 
     match buffered {
-        Ok(body) => Ok(parse_and_authorize(side, Message { head, body }, record, summary, call)),
+        Ok(body) => Ok(parse_and_authorize(side, Message { head, body }, record, summary)),
         Err(reason) => {
             let mut record = AttemptRecord::Unsent(record);
             let reason = call.record_unsent(&mut record, reason, &meter)?;
@@ -95,7 +95,6 @@ fn parse_and_authorize<R: OutboundRequest>(
     request: Message<R::Head, Bytes>,
     mut record: Record,
     summary: Option<Box<RequestSummary>>,
-    call: &CallState,
 ) -> Resumed<R> {
     let Message { mut head, body } = request;
     let parsed = match mcp::parse(head.method(), head.headers(), &body) {
@@ -110,7 +109,7 @@ fn parse_and_authorize<R: OutboundRequest>(
 
     set_framing_headers(head.headers_mut(), body.len());
     let request = Message { head, body: InboundBody::Buffered(body, None) };
-    authorize(side, request, &parsed, record, summary, call)
+    authorize(side, request, &parsed, record, summary)
 }
 
 /// Returns whether some rule allows the request of `record`, whatever its body is.
@@ -129,10 +128,9 @@ fn authorize<R: OutboundRequest>(
     parsed: &McpRequest,
     mut record: Record,
     summary: Option<Box<RequestSummary>>,
-    call: &CallState,
 ) -> Resumed<R> {
     let error_format = ErrorFormat::Problem;
-    let reason = match side.authorize_request(request, &parsed.message, call, &mut record) {
+    let reason = match side.authorize_request(request, &parsed.message, &mut record) {
         Ok((permit, forward, body)) => {
             return Ok(PreparedRequest {
                 permit,

@@ -31,7 +31,7 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use http::{Method, Request, Response, StatusCode, Uri, request};
+use http::{Method, Request, Response, Uri, request};
 use nova_audit::{DetailCode, Reason};
 use nova_engine::input::McpMessage;
 use nova_framing::{RejectionDiagnostic, unescape_target};
@@ -124,7 +124,6 @@ pub(crate) trait ProxySide {
         &self,
         head: R::Head,
         body: InboundBody,
-        call: &CallState,
     ) -> Result<PreparedRequest<R>, PrepareError<R::Head>>;
 
     /// Performs the part of [`Self::prepare`] that is repeated once an MCP message has been read.
@@ -132,7 +131,6 @@ pub(crate) trait ProxySide {
         &self,
         request: InboundRequest<R::Head>,
         message: &McpMessage,
-        call: &CallState,
         record: &mut Record,
     ) -> Result<(Permit, ForwardRequest<R>, BodyAction), Unprepared<R::Head>>;
 
@@ -333,13 +331,25 @@ async fn forward<R: OutboundRequest>(
     let connect = async |selection: &Selection, ticket, record: &mut Record| {
         side.connect(&permit, selection, ticket, record).await
     };
-    let result = pin!(copy::forward(forward, record, is_websocket, connect)).instrument(span).await;
+    let exchange = call.start_exchange(&permit, &meter, record);
+    let result = pin!(copy::forward(forward, exchange, is_websocket, connect)).instrument(span).await;
+
+    // When connections are queued for admission, do not hold a reservation while idle.
+    if side.endpoint().is_crowded(side.flow()) || side.should_reconnect() {
+        call.close_after_response();
+    }
+
     match result {
-        Ok((response, None)) => Ok(response),
+        Ok((response, None)) => {
+            if !meter.is_done() {
+                call.on_early_response();
+            }
+            Ok(response)
+        }
         Ok((response, Some(switched))) => {
-            let SwitchedUpstream { stream: upstream, record } = *switched;
+            let SwitchedUpstream { stream: upstream, exchange } = *switched;
             let client = call.client_upgrade.take().ok_or(NoResponseError)?;
-            call.pending_upgrade.replace(Some(Box::new(PendingUpgrade { client, upstream, permit, record })));
+            call.pending_upgrade.replace(Some(Box::new(PendingUpgrade { client, upstream, permit, exchange })));
             Ok(response)
         }
         Err((record, reason)) => errors.respond_to_failure(call, record, reason, &meter).map(Message::from),
@@ -379,19 +389,9 @@ impl ErrorResponder {
 fn prepare_hyper(
     side: &impl ProxySide,
     request: Request<InboundBody>,
-    call: &CallState,
 ) -> Result<PreparedRequest<HyperRequest>, PrepareError<request::Parts>> {
     let (head, body) = request.into_parts();
-    side.prepare(head, body, call)
-}
-
-/// Returns whether an HTTP/1 connection must close after this response to an authorized request.
-fn is_last_response(side: &impl ProxySide, status: StatusCode, body: &ResponseBody, meter: &RequestBodyMeter) -> bool {
-    // No other request can be read if the upstream responds without consuming this request's body.
-    let is_error = !status.is_success() && matches!(body, ResponseBody::Forwarded(_));
-
-    // When connections are queued for admission, do not hold a reservation while idle.
-    is_error && !meter.is_done() || side.endpoint().is_crowded(side.flow()) || side.should_reconnect()
+    side.prepare(head, body)
 }
 
 #[cfg(test)]

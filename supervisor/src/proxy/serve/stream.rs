@@ -86,7 +86,7 @@ async fn handle_request(
     watcher: &mut StreamWatcher<'_>,
 ) -> Result<(), h2::Error> {
     let is_head = request.method() == Method::HEAD;
-    let prepared = match prepare_hyper(side, *request, watcher.call) {
+    let prepared = match prepare_hyper(side, *request) {
         Ok(prepared) => Ok(prepared),
         Err(PrepareError::Denied(denial)) => Err(denial),
         Err(PrepareError::Deferred(deferred)) => match Box::pin(resume(side, *deferred, &mut respond, watcher)).await {

@@ -7,7 +7,7 @@ use http::Method;
 use nova_audit::{DetailCode, Reason};
 
 use super::{CallState, ProxySide};
-use crate::conn::body::InFlight;
+use crate::conn::InFlight;
 
 /// A guard that writes an audit record for a received request if it is dropped before processing begins.
 pub(super) struct UnservedGuard<'a, S: ProxySide> {

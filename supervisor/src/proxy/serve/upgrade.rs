@@ -20,7 +20,8 @@ pub(super) async fn proxy_upgraded(
     upgrade: PendingUpgrade,
     close_watcher: &mut CloseWatcher,
 ) -> Reason {
-    let PendingUpgrade { client, upstream, permit, mut record } = upgrade;
+    let PendingUpgrade { client, upstream, permit, exchange } = upgrade;
+    let mut record = exchange.end().into_sent();
     let Some(client) = into_raw_stream(client).instrument(record.span()).await else {
         record.set_close_reason(Reason::Reset);
         upstream.abort().await;

@@ -405,25 +405,24 @@ fn early_error_response_closes_connection() {
 }
 
 #[test]
-fn continues_upload_after_early_success() {
+fn continues_upload_during_early_response() {
     const LENGTH: usize = 2_000_000;
     let node = Node::start();
     node.guest(POD_A).serve(|mut link, app| {
         let Ok(_) = read_head(&mut link) else { return };
-        link.send("HTTP/1.1 202 Accepted\r\nContent-Length: 5\r\n\r\nearly");
+        link.send("HTTP/1.1 202 Accepted\r\nContent-Length: 4\r\n\r\n");
         let mut body = vec![0; LENGTH];
         let outcome = link.read_exact(&mut body);
         app.record(&format!("{outcome:?}"));
+        link.send("done");
     });
 
     let mut tls = node.connect_https();
     tls.send(format!("POST /v1/orders/1 HTTP/1.1\r\nHost: service-a.t.nova\r\nContent-Length: {LENGTH}\r\n\r\nstart"));
-    let response = tls.read_response().unwrap();
-    assert_eq!(response.status, 202);
-    assert_eq!(response.header("connection"), None, "`Connection: close` would make the client stop sending");
+    assert!(read_head(&mut tls).unwrap().starts_with("HTTP/1.1 202"));
 
     tls.send(vec![b'x'; LENGTH - "start".len()]);
-    wait_until("the app reads the body", || !node.app_requests().is_empty());
+    tls.read_exact(&mut [0; 4]).unwrap();
     assert_eq!(node.app_requests(), ["Ok(())"]);
 }
 

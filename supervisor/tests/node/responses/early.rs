@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::sync::mpsc;
 
-use nova_testkit::{Node, POD_A, POD_X, TIMEOUT, Upstream, read_head};
+use nova_testkit::{Node, POD_A, POD_X, TIMEOUT, Upstream, read_head, read_response};
 
 #[test]
 fn uploads_while_response_is_blocked() {
@@ -28,44 +28,40 @@ fn uploads_while_response_is_blocked() {
 }
 
 #[test]
-fn finishes_and_counts_upload() {
-    for fields in ["", "Connection: close\r\n"] {
-        let node = Node::start();
-        let (sender, bodies) = mpsc::channel();
-        node.guest(POD_A).serve(move |mut link, _| {
-            let Ok(_) = read_head(&mut link) else { return };
-            link.send(format!("HTTP/1.1 202 Accepted\r\n{fields}Content-Length: 0\r\n\r\n"));
+fn complete_response_ends_upload() {
+    let node = Node::start();
+    let (sender, bodies) = mpsc::channel();
+    node.guest(POD_A).serve(move |mut link, _| {
+        let Ok(_) = read_head(&mut link) else { return };
+        link.read_exact(&mut [0; 5]).unwrap();
+        link.send("HTTP/1.1 202 Accepted\r\nContent-Length: 0\r\n\r\n");
 
-            let mut body = [0; 10];
-            link.read_exact(&mut body).unwrap();
-            sender.send(body).unwrap();
-        });
+        sender.send(link.read_remaining().unwrap_or_default()).unwrap();
+    });
 
-        let mut client = node.connect_https();
-        let response = client.round_trip("PUT /v1/orders/1 HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\nfirst");
-        assert_eq!(response.status, 202);
+    let mut client = node.connect_https();
+    let response = client.round_trip("PUT /v1/orders/1 HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\nfirst");
+    assert_eq!((response.status, response.header("connection").as_deref()), (202, Some("close")));
 
-        client.send("-last");
-        assert_eq!(&bodies.recv_timeout(TIMEOUT).unwrap(), b"first-last");
-        assert_eq!(node.expect_record(&[("kind", "request"), ("close", "done")])["bytes_in"], 10);
-    }
+    client.send("-last");
+    assert_eq!(bodies.recv_timeout(TIMEOUT).unwrap(), b"");
+    assert_eq!(node.expect_record(&[("kind", "request"), ("close", "done")])["bytes_in"], 5);
 }
 
 #[test]
-fn revokes_upload_after_response() {
+fn client_may_finish_sending_first() {
+    const LEN: usize = 32 << 20;
+
     let node = Node::start();
     let _upstream = Upstream::start(&node.addr(80, 8080), |mut stream| {
         read_head(&mut stream).unwrap();
-        stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").unwrap();
+        stream.write_all(b"HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\n\r\n").unwrap();
         let _ = stream.read_to_end(&mut Vec::new());
     });
 
+    // Like Python's http.client, this client fails on a write error without looking for a response.
     let mut link = node.connect_proxy(POD_X);
-    let response =
-        link.round_trip("PUT http://plain.test:8080/ HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\nfirst");
-    assert_eq!(response.status, 200);
-
-    node.publish("rules: []");
-    assert_eq!(node.expect_record(&[("kind", "request")])["close"], "policy_revoked");
-    link.wait_closed();
+    link.send(format!("PUT http://plain.test:8080/ HTTP/1.1\r\nHost: a\r\nContent-Length: {LEN}\r\n\r\n"));
+    link.write_all(&vec![b'q'; LEN]).unwrap();
+    assert_eq!(read_response(&mut link).unwrap().status, 401);
 }

@@ -150,19 +150,17 @@ impl ProxySide for Connection {
         &self,
         head: R::Head,
         body: InboundBody,
-        call: &CallState,
     ) -> Result<PreparedRequest<R>, PrepareError<R::Head>> {
-        self.authorize(head, body, call)
+        self.authorize(head, body)
     }
 
     fn authorize_request<R: OutboundRequest>(
         &self,
         request: InboundRequest<R::Head>,
         message: &McpMessage,
-        call: &CallState,
         record: &mut Record,
     ) -> Result<(Permit, ForwardRequest<R>, BodyAction), Unprepared<R::Head>> {
-        self.check_and_rebuild(request, Some(message), call, record)
+        self.check_and_rebuild(request, Some(message), record)
     }
 
     async fn open_tunnel(

@@ -27,9 +27,8 @@ use crate::proxy::copy::ForwardRequest;
 use crate::proxy::egress::tunnel::TunnelTarget;
 use crate::proxy::egress::{credential, filter};
 use crate::proxy::serve::{
-    CallState, DeferredRequest, InboundRequest, ParsedAuthority, PrepareError, PreparedRequest, RequestSummary,
-    Unprepared, body_rules, check_fields, is_websocket_upgrade, method_override, request_input, rewrite_target,
-    scheme_uses_tls,
+    DeferredRequest, InboundRequest, ParsedAuthority, PrepareError, PreparedRequest, RequestSummary, Unprepared,
+    body_rules, check_fields, is_websocket_upgrade, method_override, request_input, rewrite_target, scheme_uses_tls,
 };
 
 impl Connection {
@@ -38,7 +37,6 @@ impl Connection {
         &self,
         head: R::Head,
         body: InboundBody,
-        call: &CallState,
     ) -> Result<PreparedRequest<R>, PrepareError<R::Head>> {
         let mut record = self.guest.open_record();
         record.set_trace_id(head.headers());
@@ -50,7 +48,7 @@ impl Connection {
         let summary = RequestSummary::from_request(&head);
         let error_format = ErrorFormat::from_headers(head.headers());
         let expects_continue = headers::expects_continue(head.headers());
-        match self.check_and_rebuild(Message { head, body }, None, call, &mut record) {
+        match self.check_and_rebuild(Message { head, body }, None, &mut record) {
             Ok((permit, forward, body)) => {
                 let summary = Some(summary);
                 Ok(PreparedRequest { permit, forward, body, record, error_format, expects_continue, summary })
@@ -70,7 +68,6 @@ impl Connection {
         &self,
         request: InboundRequest<R::Head>,
         message: Option<&McpMessage>,
-        call: &CallState,
         record: &mut Record,
     ) -> Result<(Permit, ForwardRequest<R>, BodyAction), Unprepared<R::Head>> {
         let Message { mut head, body } = request;
@@ -138,7 +135,6 @@ impl Connection {
             record_host_mismatch(head.headers(), &destination.authority, if is_https { 443 } else { 80 }, record);
         }
 
-        call.set_permit(&permit);
         self.guest.mark_active();
 
         if is_websocket {
@@ -175,8 +171,7 @@ impl Connection {
 
         let request = R::from_message(Message { head, body });
         let quota = Rc::clone(&self.quota);
-        let in_flight = call.in_flight();
-        let forward = ForwardRequest { request, meter, pool, quota, in_flight, secret };
+        let forward = ForwardRequest { request, meter, pool, quota, secret };
         Ok((permit, forward, body_action))
     }
 

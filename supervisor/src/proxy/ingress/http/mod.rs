@@ -35,9 +35,7 @@ use crate::limits::flow::Flow;
 use crate::net::stream::Stream;
 use crate::protocol::preamble::{Hello, Reply};
 use crate::proxy::copy::ForwardRequest;
-use crate::proxy::serve::{
-    self, AuthorityCache, CallState, InboundRequest, PrepareError, PreparedRequest, ProxySide, Unprepared,
-};
+use crate::proxy::serve::{self, AuthorityCache, InboundRequest, PrepareError, PreparedRequest, ProxySide, Unprepared};
 
 /// Per-connection state shared by all requests.
 struct Connection<'a> {
@@ -183,19 +181,17 @@ impl ProxySide for Connection<'_> {
         &self,
         head: R::Head,
         body: InboundBody,
-        call: &CallState,
     ) -> Result<PreparedRequest<R>, PrepareError<R::Head>> {
-        self.prepare_request(head, body, call)
+        self.prepare_request(head, body)
     }
 
     fn authorize_request<R: OutboundRequest>(
         &self,
         request: InboundRequest<R::Head>,
         message: &McpMessage,
-        call: &CallState,
         record: &mut Record,
     ) -> Result<(Permit, ForwardRequest<R>, BodyAction), Unprepared<R::Head>> {
-        let (permit, forward) = self.authorize(request, Some(message), call, record)?;
+        let (permit, forward) = self.authorize(request, Some(message), record)?;
         Ok((permit, forward, BodyAction::Pass))
     }
 

@@ -21,7 +21,7 @@ use crate::protocol::message::{Headers, Message, RequestParts};
 use crate::protocol::preamble::{CALL_ID, parse_call_id};
 use crate::proxy::copy::ForwardRequest;
 use crate::proxy::serve::{
-    CallState, DeferredRequest, InboundRequest, ParsedAuthority, PrepareError, PreparedRequest, Unprepared, body_rules,
+    DeferredRequest, InboundRequest, ParsedAuthority, PrepareError, PreparedRequest, Unprepared, body_rules,
     check_fields, is_websocket_upgrade, method_override, request_input, rewrite_target,
 };
 
@@ -32,7 +32,6 @@ impl Connection<'_> {
         &self,
         head: R::Head,
         body: InboundBody,
-        call: &CallState,
     ) -> Result<PreparedRequest<R>, PrepareError<R::Head>> {
         let mut record = self.open_record();
         record.set_trace_id(head.headers());
@@ -45,7 +44,7 @@ impl Connection<'_> {
 
         let error_format = ErrorFormat::from_headers(head.headers());
         let expects_continue = headers::expects_continue(head.headers());
-        match self.authorize(Message { head, body }, None, call, &mut record) {
+        match self.authorize(Message { head, body }, None, &mut record) {
             Ok((permit, forward)) => {
                 let body = BodyAction::Pass;
                 Ok(PreparedRequest { permit, forward, body, record, error_format, expects_continue, summary: None })
@@ -65,7 +64,6 @@ impl Connection<'_> {
         &self,
         request: InboundRequest<R::Head>,
         message: Option<&McpMessage>,
-        call: &CallState,
         record: &mut Record,
     ) -> Result<(Permit, ForwardRequest<R>), Unprepared<R::Head>> {
         let Message { mut head, body } = request;
@@ -95,7 +93,6 @@ impl Connection<'_> {
             Err(reason) => return Err(Unprepared::new(reason, head, body)),
         };
         self.bearer.strip_token(head.headers_mut());
-        call.set_permit(&permit);
         self.served.set(true);
 
         if let Some(identity) = &self.xfcc {
@@ -110,7 +107,7 @@ impl Connection<'_> {
         let pool = self.sessions.select(Rc::clone(&self.pool), head.headers());
         let request = R::from_message(Message { head, body });
         let quota = Rc::clone(&self.quota);
-        Ok((permit, ForwardRequest { request, meter, pool, quota, in_flight: call.in_flight(), secret: None }))
+        Ok((permit, ForwardRequest { request, meter, pool, quota, secret: None }))
     }
 
     /// Returns the request's authority, from the request target or the `Host` header.
