@@ -11,7 +11,7 @@ use strum::{EnumString, IntoStaticStr, VariantNames};
 use crate::code::Code;
 use crate::detail::{Detail, DetailCode};
 use crate::reason::Reason;
-use crate::response::{RequestEnd, RequestResult};
+use crate::response::{RequestEnd, RequestResult, SWITCHING_PROTOCOLS};
 use crate::verdict::{Outcome, Verdict};
 
 /// The `rule` of the supervisor's own request to a credential's token endpoint. No rule can have this ID.
@@ -216,13 +216,13 @@ pub struct RecordedInput(Map<String, Value>);
 pub enum RecordKind {
     /// A whole connection, written when it closes.
     Connection,
-    /// An HTTP exchange, a ping or a DNS lookup.
+    /// An HTTP exchange, a ping or a DNS lookup has ended. A slow exchange has an `open` record with the same ID.
     Request,
-    /// An opaque stream was allowed and has started.
+    /// An opaque stream was allowed and has started, or an HTTP request has been in progress for a second.
     Open,
     /// The stream ended. Has the same ID as its `open` record.
     Close,
-    /// The stream was still open when its process was killed. The next process writes this in place of `close`.
+    /// The call was still open when its process was killed. The next process writes this in place of its last record.
     Lost,
     /// A count of suppressed records: denials, connections on which nothing was allowed, or repeated allowed calls.
     Summary,
@@ -279,6 +279,16 @@ impl NetworkRecord {
         if self.is_repeat_summary() { self.repeated_kind.known() } else { self.kind.known() }
     }
 
+    /// Returns whether the call is an HTTP request that has not become a WebSocket.
+    pub fn is_http_exchange(&self) -> bool {
+        self.phase == Phase::Request && self.status != Some(SWITCHING_PROTOCOLS)
+    }
+
+    /// Returns whether this is the `open` record of a slow request. Its outcome is in a later record with the same ID.
+    pub fn is_in_progress(&self) -> bool {
+        self.kind == RecordKind::Open && self.is_http_exchange()
+    }
+
     /// Returns the ID that `replay` accepts for this call, or an empty string.
     pub fn id(&self) -> &str {
         if self.is_repeat_summary() { &self.repeated_id } else { &self.decision_id }
@@ -304,7 +314,8 @@ impl NetworkRecord {
     /// Returns the result of an allowed HTTP request or WebSocket handshake, and `None` for any other record.
     pub fn request_result(&self) -> Option<RequestResult> {
         let ends_request = match self.call_kind()? {
-            RecordKind::Request | RecordKind::Open => true,
+            RecordKind::Request => true,
+            RecordKind::Open => !self.is_in_progress(),
             // A summary of streams also replaces their `open` records.
             RecordKind::Close => self.is_repeat_summary(),
             RecordKind::Connection | RecordKind::Lost | RecordKind::Summary => false,

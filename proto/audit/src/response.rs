@@ -6,7 +6,7 @@ use strum::{FromRepr, IntoStaticStr};
 use crate::reason::Reason;
 use crate::verdict::Verdict;
 
-const SWITCHING_PROTOCOLS: u16 = 101;
+pub(crate) const SWITCHING_PROTOCOLS: u16 = 101;
 
 /// The fields of a record that tell how an HTTP request ended.
 #[derive(Debug, Clone, Copy)]

@@ -27,7 +27,7 @@ pub enum Request {
         /// The workload, as `tenant/name`.
         workload: String,
     },
-    /// Lists open connections.
+    /// Lists open connections, and requests that have been in progress for a second.
     Connections,
     /// Reports the active bundle and recent load errors.
     Policy,
@@ -221,14 +221,14 @@ pub struct SocketView {
 /// An entry in the response to [`Request::Connections`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectionView {
-    /// The connection's ID in the audit log.
+    /// The ID of the connection or request in the audit log.
     pub decision_id: String,
     /// `ingress` or `egress`.
     pub direction: String,
     pub workload: String,
     pub tenant: String,
     pub peer: String,
-    /// Port name or destination.
+    /// Port name or destination. For a request, its method, destination and path.
     pub target: String,
     pub age_ms: u64,
 }

@@ -14,7 +14,7 @@ use super::AppError;
 use super::inputs::Inputs;
 use crate::audit::AuditSink;
 use crate::authz::Decider;
-use crate::conn::ConnectionRegistry;
+use crate::conn::{ConnectionRegistry, log_slow_exchanges};
 use crate::dial::{Dialer, EgressConfig};
 use crate::endpoint::port::OpenPort;
 use crate::endpoint::table::EndpointTable;
@@ -93,6 +93,7 @@ pub(super) struct WorkerService {
     dialer: Rc<Dialer>,
     audit: Arc<AuditSink>,
     endpoints: Arc<EndpointTable>,
+    registry: Arc<ConnectionRegistry>,
 }
 
 impl WorkerService {
@@ -122,7 +123,7 @@ impl WorkerService {
             dialer: Rc::clone(&dialer),
             audit: Arc::clone(&audit),
             policy,
-            registry,
+            registry: Arc::clone(&registry),
         };
 
         let authn =
@@ -136,7 +137,7 @@ impl WorkerService {
             audit: Arc::clone(&audit),
         };
         let egress = Rc::new(Egress::new(context, shared.presence_tx, inputs.pod_cas, tokens));
-        Self { ingress, egress, decider, dialer, audit, endpoints }
+        Self { ingress, egress, decider, dialer, audit, endpoints, registry }
     }
 }
 
@@ -162,6 +163,7 @@ impl Service for WorkerService {
     }
 
     fn tick(&self) {
+        log_slow_exchanges(&self.registry);
         self.audit.tick();
         memory::tick();
         self.decider.tick();

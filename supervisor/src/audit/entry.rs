@@ -112,6 +112,14 @@ impl Entry {
         }
     }
 
+    pub(crate) fn event(&self) -> &AuditEvent {
+        &self.event
+    }
+
+    pub(crate) fn start_time(&self) -> Instant {
+        self.started
+    }
+
     /// Backdates the start time, for a call that waited before its record was opened.
     pub(crate) fn set_start_time(&mut self, started: Instant) {
         self.started = started;
@@ -303,6 +311,19 @@ impl Entry {
         self.write(now, true);
         self.event.kind = RecordKind::Close;
         self.event.close = Some(Reason::Aborted);
+        self.event.follows_open = true;
+    }
+
+    /// Writes an `open` record for a request that was granted with `verdict` and `reason`. This entry stays a `request`
+    /// record, and only that is counted.
+    pub(super) fn write_in_progress(&mut self, verdict: Verdict, reason: Reason) {
+        let now = self.stamp();
+
+        let event = AuditEvent::clone(&self.event);
+        let open =
+            AuditEvent { kind: RecordKind::Open, verdict, reason, bytes_in: 0, bytes_out: 0, close: None, ..event };
+        self.sink.write(&open, now, false);
+        self.event.follows_open = true;
     }
 
     /// Sets the time and duration, and returns the current instant, so that the sink need not read the clock again.

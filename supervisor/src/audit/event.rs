@@ -126,6 +126,8 @@ pub struct AuditEvent {
     pub input: Option<Arc<Input>>,
     /// Whether anything on this connection was allowed. Not serialized; if false, the record may be suppressed.
     pub served: bool,
+    /// Whether the call already has an `open` record, which this one must end. Not serialized.
+    pub follows_open: bool,
     /// The policy's own result, before any other check. Written only if it differs from `reason`.
     pub policy_reason: Option<DecisionReason>,
 }
@@ -175,6 +177,7 @@ impl AuditEvent {
             repeated: None,
             input: None,
             served: false,
+            follows_open: false,
             policy_reason: None,
         }
     }
@@ -454,6 +457,7 @@ mod tests {
             repeated: Some(Box::new(RepeatedRecord { kind: RecordKind::Request, decision_id: "a-0".into() })),
             input: Some(Arc::new(input)),
             served: true,
+            follows_open: true,
             policy_reason: Some(DecisionReason::Rule),
         };
 

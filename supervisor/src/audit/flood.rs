@@ -225,7 +225,7 @@ impl EndpointWindow {
 fn is_suppressible(event: &AuditEvent) -> bool {
     match event.kind {
         RecordKind::Connection => event.verdict == Verdict::Deny || (event.verdict != Verdict::Error && !event.served),
-        RecordKind::Request => event.verdict == Verdict::Deny,
+        RecordKind::Request => event.verdict == Verdict::Deny && !event.follows_open,
         // Never suppressed, since every `open` record needs its `close`.
         RecordKind::Open | RecordKind::Close | RecordKind::Lost | RecordKind::Summary => false,
     }

@@ -107,6 +107,12 @@ impl Record {
         self.entry.write_open();
     }
 
+    /// Writes an `open` record for a request that is still in progress.
+    pub(crate) fn write_in_progress(&mut self) {
+        let (verdict, reason) = self.granted.unwrap_or((self.entry.event.verdict, self.entry.event.reason));
+        self.entry.write_in_progress(verdict, reason);
+    }
+
     /// Marks the call as having reached the upstream.
     pub(crate) fn mark_sent(&mut self) {
         self.allow();

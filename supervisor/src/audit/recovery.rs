@@ -1,5 +1,5 @@
-//! Recovers streams that a killed process left open. The next process to use the log writes a `lost` record for each
-//! `open` that has no `close`.
+//! Recovers streams and requests that a killed process left open. The next process to use the log writes a `lost`
+//! record for each `open` that has no `close` or `request`.
 //!
 //! Only the most recent part of the log and its rotated files is scanned, in the background.
 
@@ -74,7 +74,7 @@ impl LostStreamScan {
             tracing::warn!(
                 found,
                 dropped,
-                "streams were open when the previous process was killed: see the `lost` records in the audit log"
+                "calls were open when the previous process was killed: see the `lost` records in the audit log"
             );
         }
     }
@@ -88,9 +88,9 @@ impl OpenStreams {
             RecordKind::Open if self.bytes + line.len() > MAX_HELD_BYTES => self.dropped += 1,
             RecordKind::Open => {
                 self.bytes += line.len();
-                self.records.insert(decision_id.to_owned(), line.to_vec());
+                self.bytes -= self.records.insert(decision_id.to_owned(), line.to_vec()).map_or(0, |line| line.len());
             }
-            RecordKind::Close | RecordKind::Lost => {
+            RecordKind::Close | RecordKind::Request | RecordKind::Lost => {
                 self.bytes -= self.records.remove(decision_id).map_or(0, |line| line.len());
             }
             _ => {}
@@ -163,6 +163,8 @@ mod tests {
             r#"{"kind":"close","decision_id":"3"}"#,
             r#"{"kind":"lost","decision_id":"4"}"#,
             r#"{"kind":"close","decision_id":"5"}"#,
+            r#"{"kind":"open","decision_id":"6"}"#,
+            r#"{"kind":"request","decision_id":"6"}"#,
         ];
 
         let mut open = OpenStreams::default();

@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use nova_audit::{NetworkRecord, Record, RecordKind};
+use nova_audit::{NetworkRecord, OpenCalls, Record, RecordKind};
 use nova_daemon::audit::{FLUSH_INTERVAL, LogReader};
 use nova_daemon::files;
 use nova_daemon::terminal::CliError;
@@ -36,6 +36,7 @@ enum ConvertError {
 /// Writes events to standard output until that fails.
 #[derive(Default)]
 struct EventPrinter {
+    open_calls: OpenCalls,
     has_skipped: bool,
     write_error: Option<io::Error>,
 }
@@ -73,7 +74,7 @@ impl EventPrinter {
             return;
         }
 
-        let written = match convert(log, line) {
+        let written = match convert(log, line, &mut self.open_calls) {
             Ok(Some(event)) => writeln!(io::stdout(), "{event}"),
             Ok(None) => Ok(()),
             Err(error) => {
@@ -86,7 +87,7 @@ impl EventPrinter {
 }
 
 /// Returns the event for a line of `log`, or `None` if it records no decision of the policy.
-fn convert(log: &Path, line: &str) -> Result<Option<Value>, ConvertError> {
+fn convert(log: &Path, line: &str, open_calls: &mut OpenCalls) -> Result<Option<Value>, ConvertError> {
     let record = Record::parse(line).map_err(|_| ConvertError::Malformed)?;
     let record = match record {
         Record::Network(record) => record,
@@ -95,8 +96,8 @@ fn convert(log: &Path, line: &str) -> Result<Option<Value>, ConvertError> {
         Record::Syscall(_) | Record::Log(_) => return Ok(None),
     };
 
-    // These repeat the decision of an `open` record.
-    if record.kind == RecordKind::Close || record.kind == RecordKind::Lost {
+    // The `open` record of a stream may be in another file.
+    if open_calls.is_duplicate(&record) || record.kind == RecordKind::Close || record.kind == RecordKind::Lost {
         return Ok(None);
     }
 

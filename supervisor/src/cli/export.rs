@@ -8,7 +8,7 @@ use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use nova_audit::{NetworkRecord, Reason, RecordKind, TOKEN_RULE, Verdict};
+use nova_audit::{NetworkRecord, OpenCalls, Reason, RecordKind, TOKEN_RULE, Verdict};
 use nova_daemon::files;
 use nova_daemon::terminal::{CliError, cell};
 use nova_engine::decision::DecisionReason;
@@ -28,6 +28,7 @@ pub(super) enum SkipReason {
     NoDecision,
     TokenRequest,
     Summarized,
+    Duplicate,
     EngineError,
     BadInput,
     NoBundle,
@@ -49,6 +50,7 @@ pub(super) struct Exporter {
     revisions: HashMap<String, PathBuf>,
     /// Decisions that have not been written, by directory.
     batch: HashMap<PathBuf, Vec<Value>>,
+    open_calls: OpenCalls,
     skipped: BufWriter<File>,
     summary: ExportSummary,
 }
@@ -59,6 +61,7 @@ impl SkipReason {
             Self::NoDecision => "the policy was not evaluated",
             Self::TokenRequest => "the supervisor's own request for a token",
             Self::Summarized => "stands for denials that were only counted",
+            Self::Duplicate => "repeats the decision of an `open` record",
             Self::EngineError => "the engine failed, so the call was denied",
             Self::BadInput => "modified, or from a newer release",
             Self::NoBundle => "add the revision's bundle with --bundles",
@@ -93,6 +96,7 @@ impl Exporter {
             bundles,
             revisions: HashMap::new(),
             batch: HashMap::new(),
+            open_calls: OpenCalls::default(),
             skipped,
             summary: ExportSummary::default(),
         })
@@ -108,6 +112,10 @@ impl Exporter {
             Ok(found) => found,
             Err(reason) => return self.skip(location, &record, reason),
         };
+
+        if self.open_calls.is_duplicate(&record) {
+            return self.skip(location, &record, SkipReason::Duplicate);
+        }
 
         let next = self.dir.join((self.revisions.len() + 1).to_string());
         let dir = self.revisions.entry(revision.to_owned()).or_insert_with(|| next.clone());

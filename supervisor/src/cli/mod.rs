@@ -62,7 +62,7 @@ pub(crate) enum Command {
         #[arg(value_name = "TENANT/WORKLOAD")]
         workload: String,
     },
-    /// Show the open connections
+    /// Show the open connections, and requests in progress for over a second
     Connections(AdminClient),
     /// Show the active policy and the last bundle error
     Policy(AdminClient),

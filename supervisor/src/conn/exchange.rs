@@ -3,18 +3,34 @@
 //! An [`Exchange`] starts before the first byte is sent, and ends with the response. While it exists, its connection
 //! re-authorizes it on each policy change and its record is unwritten. Once it has ended, its request body yields
 //! nothing more, whichever task holds it.
+//!
+//! A peer decides how long an exchange lasts, and whether its task is polled at all. The thread's tick therefore logs
+//! those that are still in progress after [`OPEN_DELAY`].
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::rc::Rc;
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use nova_audit::Reason;
+use slab::Slab;
 
 use super::body::RequestBodyMeter;
 use super::interim::InterimResponses;
 use super::limits::BodyRules;
+use super::registry::{ConnectionInfo, ConnectionRegistry, RegistrationGuard};
 use super::timer::ConnectionTimer;
-use crate::audit::Record;
+use crate::audit::{AuditEvent, Record};
+use crate::limits::memory::uncharged;
+
+/// The age at which a request gets an `open` record. Faster requests, which are most, have only their final record.
+const OPEN_DELAY: Duration = Duration::from_secs(1);
+/// Maximum characters of a path in the list of connections.
+const MAX_LISTED_PATH_LEN: usize = 100;
+
+thread_local! {
+    static ACTIVE: RefCell<Slab<ActiveExchange>> = const { RefCell::new(Slab::new()) };
+}
 
 /// The owner of a forwarded request. Dropping it ends the upload and writes the record.
 pub(crate) struct Exchange {
@@ -26,7 +42,14 @@ pub(crate) struct Exchange {
 struct Scope {
     in_flight: Rc<InFlight>,
     request: Rc<RequestBodyMeter>,
+    /// The exchange's position in [`ACTIVE`].
+    key: usize,
+}
+
+struct ActiveExchange {
     record: Rc<RefCell<Record>>,
+    /// Set once the `open` record has been written.
+    registration: Option<RegistrationGuard>,
 }
 
 /// The state that a client connection or stream shares with its current exchange.
@@ -46,7 +69,10 @@ impl Exchange {
         in_flight.interims.reset();
 
         let record = Rc::new(RefCell::new(record));
-        Self { scope: Scope { in_flight, request, record: Rc::clone(&record) }, record }
+        let active = ActiveExchange { record: Rc::clone(&record), registration: None };
+        let key = ACTIVE.with_borrow_mut(|exchanges| uncharged(|| exchanges.insert(active)));
+
+        Self { scope: Scope { in_flight, request, key }, record }
     }
 
     pub(crate) fn record(&self) -> RefMut<'_, Record> {
@@ -66,15 +92,57 @@ impl Exchange {
         let Self { scope, record } = self;
         drop(scope);
 
-        Rc::into_inner(record).expect("only the scope shares the record").into_inner()
+        Rc::into_inner(record).expect("the scope has released the only other reference").into_inner()
     }
 }
 
 impl Drop for Scope {
     fn drop(&mut self) {
         let uploaded = self.request.close();
-        self.record.borrow_mut().add_bytes(uploaded, 0);
         self.in_flight.is_active.set(false);
+
+        let active = ACTIVE.with_borrow_mut(|exchanges| exchanges.remove(self.key));
+        active.record.borrow_mut().add_bytes(uploaded, 0);
+    }
+}
+
+/// Writes an `open` record for each exchange of this thread that has reached [`OPEN_DELAY`], and lists it in `registry`.
+pub(crate) fn log_slow_exchanges(registry: &Arc<ConnectionRegistry>) {
+    let now = Instant::now();
+
+    ACTIVE.with_borrow_mut(|exchanges| {
+        for (_, exchange) in exchanges.iter_mut().filter(|(_, exchange)| exchange.registration.is_none()) {
+            // A dial borrows the record. That request has no connection yet.
+            let Ok(mut record) = exchange.record.try_borrow_mut() else { continue };
+            if now < record.start_time() + OPEN_DELAY {
+                continue;
+            }
+
+            record.write_in_progress();
+            exchange.registration = Some(registry.register(describe(record.event(), record.start_time())));
+        }
+
+        if exchanges.is_empty() {
+            *exchanges = Slab::new();
+        }
+    });
+}
+
+fn describe(event: &AuditEvent, opened_at: Instant) -> ConnectionInfo {
+    let peer = match (&event.peer, event.src) {
+        (Some(identity), _) => identity.to_string(),
+        (None, Some(addr)) => addr.to_string(),
+        (None, None) => "guest".to_owned(),
+    };
+
+    let AuditEvent { method, dest, path, .. } = event;
+    ConnectionInfo {
+        decision_id: event.decision_id.to_string(),
+        direction: event.direction,
+        workload: event.endpoint.workload.key(),
+        peer,
+        target: format!("{method} {}:{}{path:.MAX_LISTED_PATH_LEN$}", dest.host, dest.port),
+        opened_at,
     }
 }
 

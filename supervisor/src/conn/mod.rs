@@ -36,7 +36,7 @@ use crate::endpoint::{Admission, Endpoint, EndpointSpec};
 use crate::net::stream::PrefixedStream;
 
 pub use close_watcher::{CloseWatcher, ConnectionEvent, PeerWatcher, until_close_deadline, until_closed};
-pub(crate) use exchange::{Exchange, InFlight};
+pub(crate) use exchange::{Exchange, InFlight, log_slow_exchanges};
 pub use interim::InterimResponses;
 pub use limits::HttpLimits;
 pub use registry::{ConnectionInfo, ConnectionRegistry, RegistrationGuard};

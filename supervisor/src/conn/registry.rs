@@ -1,4 +1,5 @@
-//! Registry of open connections for the admin socket. Updated on open and close, never per request.
+//! Registry of open connections for the admin socket. It also lists the few requests that last over a
+//! second.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,7 +9,7 @@ use std::time::Instant;
 use nova_audit::Direction;
 use nova_proto::ids::WorkloadKey;
 
-/// Summary of an open connection.
+/// Summary of an open connection or a slow request.
 #[derive(Debug, Clone)]
 pub struct ConnectionInfo {
     /// ID of the connection's audit record.
@@ -18,7 +19,7 @@ pub struct ConnectionInfo {
     pub workload: WorkloadKey,
     /// The peer's SPIFFE ID or address, or the destination requested by the guest.
     pub peer: String,
-    /// Port name or destination.
+    /// Port name or destination. For a request, its method, destination and path.
     pub target: String,
     pub opened_at: Instant,
 }

@@ -170,10 +170,11 @@ fn parse_failure(line: &str) -> Option<Record> {
     if is_failure && !is_routine(&record) && !record.id().is_empty() { Some(record) } else { None }
 }
 
-/// Returns whether the record means only that a connection ended or went unused.
+/// Returns whether the record means only that a connection ended or went unused, or that a request is slow.
 fn is_routine(record: &Record) -> bool {
     let Record::Network(record) = record else { return record.outcome() == Some(Outcome::Unused) };
     match record.reason.known() {
+        _ if record.is_in_progress() => true,
         Some(Reason::BadHello | Reason::IdleTimeout) => true,
         // The guest's own services connect while it starts and stops.
         Some(Reason::EndpointNotReady) => record.is_guest_link(),
@@ -273,6 +274,17 @@ mod tests {
         let expected = "Denied call to a.test:80 (GET /\\u{1b}): no_grant; see `nova why --namespace=shop abc-1`";
         assert_eq!(note("/\x1b"), expected);
         assert!(note(&format!("/{}", r#""verdict":"allow""#.repeat(400))).len() < 1024);
+    }
+
+    #[test]
+    fn reports_slow_request_once() {
+        let is_reported = |kind: &str| {
+            let record = json!({
+                "kind": kind, "decision_id": "abc-1", "direction": "egress", "phase": "request", "verdict": "would_deny",
+            });
+            parse_failure(&record.to_string()).is_some()
+        };
+        assert_eq!(["open", "request", "lost"].map(is_reported), [false, true, true]);
     }
 
     #[test]

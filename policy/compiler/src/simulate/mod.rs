@@ -4,11 +4,9 @@
 
 mod judge;
 
-use std::collections::hash_map::RandomState;
-use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::hash::BuildHasher;
+use std::collections::{BTreeMap, BTreeSet};
 
-use nova_audit::{LogRecord, NetworkRecord, Phase, Record, RecordKind};
+use nova_audit::{LogRecord, NetworkRecord, OpenCalls, Phase, Record, RecordKind};
 use nova_daemon::report::Report;
 use nova_daemon::terminal::escape;
 use nova_engine::data::NodeData;
@@ -27,16 +25,12 @@ const MAX_GROUPS: usize = 10_000;
 const MAX_EXAMPLE_PATHS: usize = 3;
 /// Maximum characters kept from a field of a record.
 const MAX_FIELD_LEN: usize = 256;
-/// Maximum number of streams awaiting their `close` record. Further streams are counted twice.
-const MAX_OPEN_STREAMS: usize = 1 << 20;
 
 /// A replay in progress.
 pub struct Simulation {
     policy: NodeData,
     site: SitePolicy,
-    /// Hashed IDs of the streams whose `open` record has been counted.
-    open_streams: HashSet<u64>,
-    hasher: RandomState,
+    open_calls: OpenCalls,
     outcome: Outcome,
 }
 
@@ -102,13 +96,7 @@ impl Simulation {
 
         let compiled = Compiled::new(rules, &table);
         let policy = compiled.node_data("");
-        let simulation = Self {
-            policy,
-            site,
-            open_streams: HashSet::new(),
-            hasher: RandomState::new(),
-            outcome: Outcome::default(),
-        };
+        let simulation = Self { policy, site, open_calls: OpenCalls::default(), outcome: Outcome::default() };
         (simulation, compiled.report())
     }
 
@@ -123,24 +111,12 @@ impl Simulation {
             return;
         };
 
-        let id = self.hasher.hash_one(&record.decision_id);
         match kind {
             RecordKind::Summary => self.skip(Unjudged::Summarized, &record, record.count.unwrap_or(1)),
             // A guest's connection to the proxy is not a call. Each request on it has its own record.
             RecordKind::Connection if record.is_guest_link() && record.phase.is_absent() => {}
-            RecordKind::Connection | RecordKind::Request => self.judge(&record),
-            RecordKind::Open => {
-                if self.open_streams.len() < MAX_OPEN_STREAMS {
-                    self.open_streams.insert(id);
-                }
-                self.judge(&record);
-            }
-            RecordKind::Close | RecordKind::Lost => {
-                let was_counted = self.open_streams.remove(&id);
-                if !was_counted {
-                    self.judge(&record);
-                }
-            }
+            _ if self.open_calls.is_duplicate(&record) => {}
+            _ => self.judge(&record),
         }
     }
 

@@ -44,6 +44,7 @@ impl<'a> RepeatKey<'a> {
             count: _,
             repeated: _,
             served: _,
+            follows_open: _,
             kind,
             call_id,
             revision,

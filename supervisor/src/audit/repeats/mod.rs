@@ -90,11 +90,12 @@ impl RepeatTable {
 
         recent.was_repeated = true;
         if event.kind == RecordKind::Open {
-            return self.try_defer(event, now);
+            // A slow WebSocket handshake has an earlier `open` record.
+            return !event.follows_open && self.try_defer(event, now);
         }
 
-        // An `open` record in the log needs its `close`.
-        if event.kind == RecordKind::Close && self.deferred_opens.remove(&event.decision_id).is_none() {
+        // An `open` record in the log needs the record that ends it.
+        if event.follows_open && self.deferred_opens.remove(&event.decision_id).is_none() {
             return false;
         }
 

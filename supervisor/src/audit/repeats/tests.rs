@@ -163,7 +163,7 @@ fn repeat_table_is_bounded() {
 fn counts_only_whole_streams() {
     let now = Instant::now();
     let open = AuditEvent { kind: RecordKind::Open, ..request("/") };
-    let close = AuditEvent { kind: RecordKind::Close, ..open.clone() };
+    let close = AuditEvent { kind: RecordKind::Close, follows_open: true, ..open.clone() };
     let mut table = table_with(&open, now);
     table.remember(&close, LINE_BYTES, now);
 
@@ -191,4 +191,14 @@ fn deferred_opens_are_bounded() {
         open.decision_id = number.to_string().into();
         assert_eq!(table.try_absorb(&open, now), number < MAX_DEFERRED_OPENS);
     }
+}
+
+#[test]
+fn keeps_end_of_logged_request() {
+    let now = Instant::now();
+    let mut table = RepeatTable::default();
+    table.remember(&request("/"), 500, now);
+
+    assert!(table.try_absorb(&request("/"), now));
+    assert!(!table.try_absorb(&AuditEvent { follows_open: true, ..request("/") }, now));
 }

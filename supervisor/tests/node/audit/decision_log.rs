@@ -36,7 +36,8 @@ fn follows_decisions_across_rotation() {
     stop(&node);
 
     let mut decisions: Vec<Value> = read_log(&node).lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-    decisions.retain(|record| record["input_hash"].is_string() && record["kind"] != "close");
+    let mut seen = BTreeSet::new();
+    decisions.retain(|record| record["input_hash"].is_string() && seen.insert(record["decision_id"].to_string()));
     wait_until("all events are printed", || read_events(&node, "events").len() >= decisions.len());
     assert_eq!(ids(&read_events(&node, "events")), ids(&decisions));
 }
@@ -108,7 +109,7 @@ fn opa_events(node: &Node, events: &[Value]) -> Vec<Value> {
     read_events(node, "opa.log")
 }
 
-fn print_decisions(node: &Node, file: &str) -> ProcessOutput {
+pub(super) fn print_decisions(node: &Node, file: &str) -> ProcessOutput {
     let dir = node.dir.path();
     run(dir, Command::new(supervisor_binary()).args(["audit", "decisions"]).arg(dir.join(file)))
 }

@@ -249,9 +249,11 @@ fn check_agreement(total: usize) {
     assert!(records.iter().any(|it| it["verdict"] == "deny" && it["policy_reason"] == "rule"));
 
     let (is_ok, summary) = audit(&node, "export audit.jsonl --bundles store --out export");
-    let decisions = records.iter().filter(|record| record["input_hash"].is_string()).count();
+    let with_input = records.iter().filter(|record| record["input_hash"].is_string()).count();
+    let duplicates = records.iter().filter(|record| record["kind"] == "open").count();
+    let decisions = with_input - duplicates;
     assert!(is_ok && decisions >= total && summary["chain"]["files"].as_u64() > Some(1), "{summary}");
-    let skipped = json!({"no_decision": records.len() - decisions});
+    let skipped = json!({"no_decision": records.len() - with_input, "duplicate": duplicates});
     assert_eq!(summary["decisions"], json!({"exported": decisions, "revisions": 4, "skipped": skipped}));
     assert_eq!(decide_with_opa(&node), json!({"agreed": decisions, "disagreements": []}));
 

@@ -51,7 +51,8 @@ fn rotation_loses_no_records() {
     let file_names = || (0..4).map(|round| format!("audit.{round}")).chain(["audit.jsonl".to_owned()]);
     let record_count = |n: usize| {
         let path = format!("/v1/orders/{n}");
-        file_names().flat_map(|name| read_records(&node, &name)).filter(|record| record["path"] == path).count()
+        let records = file_names().flat_map(|name| read_records(&node, &name));
+        records.filter(|record| has_fields(record, &[("kind", "request"), ("path", &path)])).count()
     };
     wait_until("every request is recorded once", || (0..20).all(|n| record_count(n) == 1));
 }

@@ -5,6 +5,7 @@ mod collector;
 mod decision_log;
 mod export;
 mod file;
+mod in_progress;
 mod repeats;
 mod simulate;
 mod trace_context;

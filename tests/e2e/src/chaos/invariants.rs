@@ -112,6 +112,8 @@ impl InvariantChecker<'_> {
             match record.kind.as_str() {
                 "open" => *open.entry(record.decision_id.as_str()).or_default() += 1,
                 "close" | "lost" => *open.entry(record.decision_id.as_str()).or_default() -= 1,
+                // Only a slow request has an `open` record.
+                "request" => _ = open.entry(record.decision_id.as_str()).and_modify(|balance| *balance -= 1),
                 _ => {}
             }
         }

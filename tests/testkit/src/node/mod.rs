@@ -341,13 +341,23 @@ impl Node {
         self.admin(&json!({"op": "connections"})).and_then(|list| list.as_array().cloned()).unwrap()
     }
 
-    /// Returns all audit records written so far.
+    /// Returns the audit records written so far, as [`Self::audit_matching`] does.
     pub fn audit_records(&self) -> Vec<Value> {
         self.audit_matching(|_| true)
     }
 
-    /// Returns the audit records that match `filter`.
+    /// Returns the audit records that match `filter`, except the `open` records of requests. On a busy machine, any
+    /// request can have one.
     pub fn audit_matching(&self, filter: impl Fn(&Value) -> bool) -> Vec<Value> {
+        self.read_audit_log(|record| !is_in_progress(record) && filter(record))
+    }
+
+    /// Returns the `open` records of requests that have lasted for a second.
+    pub fn in_progress_records(&self) -> Vec<Value> {
+        self.read_audit_log(is_in_progress)
+    }
+
+    fn read_audit_log(&self, filter: impl Fn(&Value) -> bool) -> Vec<Value> {
         // Poisoning is harmless: if `filter` panicked, the test has already failed.
         let mut log = self.audit.lock().unwrap_or_else(PoisonError::into_inner);
         log.read(&self.dir.path().join("audit.jsonl")).iter().filter(|record| filter(record)).cloned().collect()
@@ -512,6 +522,10 @@ pub fn boot_token(pod: &str) -> [u8; 16] {
 pub fn wait_for_cleanup(node: &Node, baseline: usize) {
     wait_until("descriptors are released", || node.fd_count() <= baseline + 8);
     wait_until("connection list is empty", || node.connections().is_empty() && node.open_connections("x") == 0);
+}
+
+fn is_in_progress(record: &Value) -> bool {
+    has_fields(record, &[("kind", "open"), ("phase", "request")]) && record["status"] != 101
 }
 
 /// Returns whether an audit record has all of these field values.

@@ -55,7 +55,13 @@ impl Event {
     /// Parses a line. Returns `None` unless it reports a decision that no other record reports.
     pub(super) fn parse(line: &str) -> Option<Self> {
         let event = Self::from_line(line)?;
+        if event.network().is_in_progress() {
+            return None;
+        }
+
         let is_end = match event.network().call_kind() {
+            // It takes the place of the `request` record.
+            Some(RecordKind::Lost) if event.network().is_http_exchange() => false,
             // A summary of streams also replaces their `open` records.
             Some(RecordKind::Close) => !event.network().is_repeat_summary(),
             kind => matches!(kind, Some(RecordKind::Lost | RecordKind::Connection)),

@@ -116,6 +116,7 @@ impl CallLog {
         let first = || Call { event: event.clone(), input: input.clone(), open_streams: None, is_to_mcp_server: false };
         let call = calls.entry(key).or_insert_with(first);
         match event.network().call_kind() {
+            _ if event.network().is_http_exchange() => {}
             // These streams have both opened and closed.
             Some(RecordKind::Close) if event.network().is_repeat_summary() => _ = call.open_streams.get_or_insert(0),
             Some(RecordKind::Open) => *call.open_streams.get_or_insert(0) += 1,

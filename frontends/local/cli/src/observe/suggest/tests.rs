@@ -340,6 +340,15 @@ fn summarized_streams_are_no_gap() {
 }
 
 #[test]
+fn slow_request_is_no_stream() {
+    let open = with(web_to_api("GET /a"), &json!({"kind": "open"}));
+    let (calls, _) = log_of(&[open, web_to_api("GET /a")]).finish();
+
+    assert_eq!(calls.len(), 1);
+    assert!(!calls[0].is_open());
+}
+
+#[test]
 fn reports_gaps_and_forgeries() {
     let config = json!({"spec": {"pods": {"1": {"endpoint": {"tenant": "shop", "workload_id": "web"}}}}});
     let foreign = to_api(&json!({}), "GET /");

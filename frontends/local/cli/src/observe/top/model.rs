@@ -242,6 +242,21 @@ mod tests {
     }
 
     #[test]
+    fn counts_slow_request_once() {
+        for verdict in ["allow", "would_deny"] {
+            for last in ["request", "lost"] {
+                let parse = |kind: &str| {
+                    let record = json!({
+                        "kind": kind, "direction": "egress", "phase": "request", "verdict": verdict, "reason": "rule",
+                    });
+                    Event::parse(&record.to_string())
+                };
+                assert!(parse("open").is_none() && parse(last).is_some(), "{verdict} {last}");
+            }
+        }
+    }
+
+    #[test]
     fn success_rate_follows_statuses() {
         let mut model = Model::default();
         model.track(["p"].into_iter(), 100);
