@@ -8,6 +8,7 @@ mod credentials;
 mod direct;
 mod egress;
 mod endpoints;
+mod exchanges;
 mod failover;
 mod grpc;
 mod hostile;
