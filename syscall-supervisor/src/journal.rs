@@ -11,7 +11,7 @@ use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use nova_audit::{SyscallEvent, SyscallKind, SyscallReason, SyscallRecord, Verdict};
-use nova_daemon::audit::{AuditLog, RecordBuffer};
+use nova_daemon::audit::{AuditLog, BacklogShare, RecordBuffer};
 use nova_daemon::token_bucket::TokenBucket;
 use nova_profile::store::AppIdentity;
 use nova_proto::ids::ImageDigest;
@@ -94,6 +94,7 @@ pub(crate) struct Journal {
     node: String,
     endpoint: Endpoint,
     log: AuditLog,
+    backlog: BacklogShare,
     bytes_per_second: u64,
     state: Mutex<State>,
 }
@@ -128,6 +129,7 @@ impl Journal {
             node: node.to_owned(),
             endpoint: endpoint.clone(),
             log: log.clone(),
+            backlog: BacklogShare::default(),
             bytes_per_second: bytes_per_hour / QUOTA_WINDOW.as_secs(),
             state: Mutex::default(),
         }
@@ -180,7 +182,7 @@ impl Journal {
 
         for (verdict, quota) in [(Verdict::Allow, &mut quotas.allowed), (Verdict::Deny, &mut quotas.denied)] {
             let is_summary_due = is_final || quota.summarized_at.is_none_or(|at| at.elapsed() >= SUMMARY_INTERVAL);
-            if quota.dropped > 0 && is_summary_due {
+            if quota.dropped > 0 && is_summary_due && (is_final || !self.log.is_backlogged(&self.backlog)) {
                 let outcome = SyscallOutcome { verdict, ..denial(SyscallReason::LogBudget) };
                 let mut summary = EventStats::new(outcome.to_event(SyscallKind::Dropped));
                 summary.unwritten = std::mem::take(&mut quota.dropped);
@@ -202,11 +204,11 @@ impl Journal {
         }
     }
 
-    /// Writes a record with the outstanding count, or counts it as dropped if the quota is exhausted.
+    /// Writes a record with the outstanding count, or counts it as dropped if the quota or the backlog is exhausted.
     fn write(&self, buffer: &mut RecordBuffer, stats: &mut EventStats, quotas: &mut LogQuotas) {
         let is_denial = stats.event.verdict == Verdict::Deny;
         let quota = if is_denial { &mut quotas.denied } else { &mut quotas.allowed };
-        if quota.bytes.time_to_refill() < QUOTA_WINDOW {
+        if quota.bytes.time_to_refill() < QUOTA_WINDOW && !self.log.is_backlogged(&self.backlog) {
             let len = self.append(buffer, stats);
             // Only the charge matters, so the returned delay is ignored.
             let _ = quota.bytes.acquire(len as u64, self.bytes_per_second);
@@ -236,7 +238,7 @@ impl Journal {
             count,
         };
 
-        self.log.append(buffer, true, |out| {
+        self.log.append(buffer, &self.backlog, true, |out| {
             serde_json::to_writer(&mut *out, &record)?;
             out.push(b'\n');
             serde_json::Result::Ok(())
@@ -275,7 +277,6 @@ impl Drop for Journal {
     /// Flushes again, since an aborted connection may have recorded events after the explicit flush.
     fn drop(&mut self) {
         self.finish();
-        self.log.finish(std::mem::take(&mut self.lock().buffer));
     }
 }
 

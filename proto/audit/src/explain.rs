@@ -150,7 +150,10 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
             format!("A site module failed, so the call was denied ({}).", record.site_message)
         }
         Reason::EngineError => String::from("The policy engine failed or exceeded its budget, so the call was denied."),
-        Reason::AuditUnavailable => String::from("The audit log could not be written. Free up disk space."),
+        Reason::AuditUnavailable => String::from(
+            "The audit log could not be written, or could not keep up with this workload. Free up disk space, or move \
+             the log to a faster disk.",
+        ),
         Reason::Malformed => {
             format!("The client did not send valid HTTP on a port whose rules inspect requests. {fault}")
         }

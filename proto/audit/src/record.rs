@@ -68,6 +68,15 @@ pub enum LogRecord {
         #[serde(default)]
         reason: Code<RetentionLimit>,
     },
+    /// Counts records that were never written.
+    Discarded {
+        /// RFC 3339, UTC, with microseconds.
+        #[serde(default)]
+        time: String,
+        /// The number of records since the previous record of this kind.
+        #[serde(default)]
+        count: u64,
+    },
     /// Covers a partial line, which a crash or a full disk has left.
     Torn {
         /// SHA-256 hash of the partial line.
@@ -122,7 +131,10 @@ impl Record {
             Self::Network(record) => &record.time,
             Self::Syscall(record) => &record.time,
             Self::Log(
-                LogRecord::Started { time, .. } | LogRecord::Rotated { time, .. } | LogRecord::Deleted { time, .. },
+                LogRecord::Started { time, .. }
+                | LogRecord::Rotated { time, .. }
+                | LogRecord::Deleted { time, .. }
+                | LogRecord::Discarded { time, .. },
             ) => time,
             Self::Log(LogRecord::Torn { .. }) => "",
         }

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use nova_daemon::audit::{LogHealth, LogLimits};
+use nova_daemon::audit::{BacklogShare, LogHealth, LogLimits};
 use nova_daemon::token_bucket::TokenBucket;
 use nova_proto::admin::supervisor::AuditBudgetView;
 use nova_proto::admin::{Problem, ProblemCode};
@@ -54,6 +54,7 @@ pub(super) struct AuditBudgets {
 
 pub(super) struct EndpointBudget {
     workload: String,
+    pub(super) backlog: BacklogShare,
     bytes: TokenBucket,
     denials: TokenBucket,
     shares: [TokenBucket; CALLER_SHARES],
@@ -92,8 +93,8 @@ impl EndpointBudget {
         lock(&self.reported_until).get(&effect).is_some_and(|until| Instant::now() < *until)
     }
 
-    fn is_refilled(&self) -> bool {
-        self.bytes.time_to_refill().is_zero() && self.denials.time_to_refill().is_zero()
+    fn is_unused(&self) -> bool {
+        self.bytes.time_to_refill().is_zero() && self.denials.time_to_refill().is_zero() && self.backlog.bytes() == 0
     }
 }
 
@@ -110,11 +111,12 @@ impl AuditBudgets {
             return Arc::clone(budget);
         }
 
-        // Evict endpoints that no thread references and whose bucket has refilled.
-        by_pod.retain(|_, budget| Arc::strong_count(budget) > 1 || !budget.is_refilled());
+        // Evict endpoints that no thread references and whose budget is as good as new.
+        by_pod.retain(|_, budget| Arc::strong_count(budget) > 1 || !budget.is_unused());
 
         let budget = Arc::new(EndpointBudget {
             workload: endpoint.workload.key().to_string(),
+            backlog: BacklogShare::default(),
             bytes: TokenBucket::with_window(HOUR),
             denials: TokenBucket::with_window(HOUR),
             shares: std::array::from_fn(|_| TokenBucket::with_window(HOUR)),

@@ -3,6 +3,9 @@
 //! Beyond a per-second limit, denials and connections on which nothing was allowed are counted instead of written, so
 //! that a flood cannot fill the disk. All other records are charged to the endpoint's budget, and once that is
 //! spent, they pass through a [`RepeatTable`].
+//!
+//! An endpoint whose records fill its share of the backlog gets no new permits, so its other records are only counted.
+//! The records of calls that already have a permit are still written.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -58,17 +61,19 @@ pub(super) struct RecordWriter<'a> {
     pub(super) now: Instant,
     /// Whether records are submitted at once.
     pub(super) immediate: bool,
+    /// Whether the calls of a backlogged endpoint are refused. Otherwise their records are discarded.
+    pub(super) required: bool,
 }
 
 impl RecordWriter<'_> {
     /// Writes a record, and returns its size in bytes.
-    fn write(&mut self, event: &AuditEvent) -> usize {
-        self.log.append(self.records, self.immediate, |out| event.write_line(out))
+    fn write(&mut self, event: &AuditEvent, budget: &EndpointBudget) -> usize {
+        self.log.append(self.records, &budget.backlog, self.immediate, |out| event.write_line(out))
     }
 
     /// Like [`Self::write`], and charges the record to `budget`.
     fn write_charged(&mut self, event: &AuditEvent, budget: &EndpointBudget) -> usize {
-        let bytes = self.write(event);
+        let bytes = self.write(event, budget);
         self.budgets.charge(budget, event.source(), bytes, self.now);
         bytes
     }
@@ -105,11 +110,17 @@ impl FloodControl {
         };
         window.advance(event.time);
 
-        if !is_suppressible(event) {
-            return window.write_call(event, writer);
-        }
-        if window.denials < limit && window.budget.admits_denial() {
-            return window.write_denial(event, writer);
+        let is_backlogged = writer.log.is_backlogged(&window.budget.backlog);
+        let is_unused_connection = event.kind == RecordKind::Connection && !event.served;
+
+        match (is_suppressible(event), is_backlogged) {
+            (true, false) if window.denials < limit && window.budget.admits_denial() => {
+                return window.write_denial(event, writer);
+            }
+            (true, _) => {}
+            (false, true) if is_unused_connection => {}
+            (false, true) if !writer.required => return writer.log.count_discarded(),
+            (false, _) => return window.write_call(event, writer),
         }
 
         // Suppressed denials also count, so that a flood is still delayed when nothing is written.
@@ -170,6 +181,14 @@ impl FloodControl {
         }
     }
 
+    /// Returns whether the endpoint's records fill its share of the backlog, which all threads share.
+    pub(super) fn is_backlogged(&self, endpoint: &EndpointSpec, log: &AuditLog, budgets: &AuditBudgets) -> bool {
+        match self.by_pod.get(&endpoint.pod_uid) {
+            Some(window) => log.is_backlogged(&window.budget.backlog),
+            None => log.is_backlogged(&budgets.for_endpoint(endpoint).backlog),
+        }
+    }
+
     /// Takes the counts accumulated since the last call, and evicts idle endpoints.
     pub(super) fn take_suppressed(&mut self) -> Vec<Suppressed> {
         let now = unix_time(SystemTime::now()).as_secs();
@@ -188,7 +207,7 @@ impl EndpointWindow {
     }
 
     fn write_denial(&mut self, event: &AuditEvent, writer: &mut RecordWriter<'_>) {
-        let bytes = writer.write(event);
+        let bytes = writer.write(event, &self.budget);
         let weight = u32::try_from(bytes.div_ceil(BYTES_PER_DENIAL)).unwrap_or(u32::MAX);
         self.denials = self.denials.saturating_add(weight);
         writer.budgets.charge_denial(&self.budget, bytes);
@@ -251,7 +270,8 @@ mod tests {
         let budgets = AuditBudgets::new(Some(3_600_000), LogLimits::default(), log.health());
         let mut records = RecordBuffer::default();
         let now = Instant::now();
-        let mut writer = RecordWriter { log: &log, records: &mut records, budgets: &budgets, now, immediate: false };
+        let mut writer =
+            RecordWriter { log: &log, records: &mut records, budgets: &budgets, now, immediate: false, required: true };
 
         let event = request("/a");
         let budget = budgets.for_endpoint(&event.endpoint);

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use compact_str::CompactString;
 use nova_audit::RecordKind;
-use nova_daemon::audit::{AuditLog, LogDescription, RecordBuffer};
+use nova_daemon::audit::{AuditLog, BacklogShare, LogDescription, RecordBuffer};
 use nova_daemon::component::Component;
 use nova_daemon::metrics::MetricsSnapshot;
 use nova_proto::admin::Problem;
@@ -39,6 +39,7 @@ pub struct AuditSink {
     /// Number of denials per endpoint that each thread may write per second.
     denials_per_second: u32,
     budgets: Arc<AuditBudgets>,
+    lost_backlog: BacklogShare,
     summaries: Arc<Mutex<Summaries>>,
     pub(super) counters: Arc<TrafficCounters>,
     pub(super) is_local_node: bool,
@@ -78,6 +79,7 @@ impl AuditSink {
             required,
             denials_per_second,
             budgets,
+            lost_backlog: BacklogShare::default(),
             summaries,
             counters,
             is_local_node: node.is_local,
@@ -87,6 +89,12 @@ impl AuditSink {
     /// Returns whether new requests may be allowed: either the log is writable, or `[audit] required` is off.
     pub fn is_writable(&self) -> bool {
         !self.required || self.log.is_writable()
+    }
+
+    /// Returns whether new calls of `endpoint` must be refused, because too many of its records wait for the disk.
+    pub(crate) fn is_backlogged(&self, endpoint: &EndpointSpec) -> bool {
+        self.required
+            && BUFFER.with_borrow(|buffer| buffer.flood_control.is_backlogged(endpoint, &self.log, &self.budgets))
     }
 
     /// Returns the number of records lost since startup.
@@ -173,14 +181,17 @@ impl AuditSink {
 
     pub(super) fn write(&self, event: &AuditEvent, now: Instant, immediate: bool) {
         BUFFER.with_borrow_mut(|ThreadBuffer { records, flood_control }| {
-            let mut writer = RecordWriter { log: &self.log, records, budgets: &self.budgets, now, immediate };
-            flood_control.write(event, self.denials_per_second, &mut writer);
+            flood_control.write(event, self.denials_per_second, &mut self.writer(records, now, immediate));
         });
+    }
+
+    fn writer<'a>(&'a self, records: &'a mut RecordBuffer, now: Instant, immediate: bool) -> RecordWriter<'a> {
+        RecordWriter { log: &self.log, records, budgets: &self.budgets, now, immediate, required: self.required }
     }
 
     /// Writes a `lost` record. It is not charged to a budget, since its endpoint may no longer exist.
     pub(super) fn write_lost(&self, records: &mut RecordBuffer, event: &impl Serialize) {
-        self.log.append(records, false, |out| write_json_line(event, out));
+        self.log.append(records, &self.lost_backlog, false, |out| write_json_line(event, out));
     }
 
     /// Waits until the `lost` records are in the file. A stuck writer is reported by the readiness check instead.
@@ -189,9 +200,7 @@ impl AuditSink {
     }
 
     fn write_repeats(&self, ThreadBuffer { records, flood_control }: &mut ThreadBuffer, force: bool) {
-        let now = Instant::now();
-        let mut writer = RecordWriter { log: &self.log, records, budgets: &self.budgets, now, immediate: false };
-        flood_control.write_repeats(force, &mut writer, &self.counters);
+        flood_control.write_repeats(force, &mut self.writer(records, Instant::now(), false), &self.counters);
     }
 
     /// Merges this thread's suppressed counts into the shared ones, and writes the summary records if they are due or
@@ -212,7 +221,15 @@ impl AuditSink {
             summaries.last_written = Instant::now();
             std::mem::take(&mut summaries.pending)
         };
+
         for summary in due {
+            let budget = self.budgets.for_endpoint(&summary.endpoint);
+            if !force && self.log.is_backlogged(&budget.backlog) {
+                // The count keeps growing, which takes no more memory.
+                flood::merge(&mut lock(&self.summaries).pending, summary);
+                continue;
+            }
+
             let event = AuditEvent {
                 time: SystemTime::now(),
                 verdict: summary.verdict,
@@ -220,7 +237,7 @@ impl AuditSink {
                 count: Some(summary.count),
                 ..AuditEvent::new(RecordKind::Summary, summary.direction, &summary.endpoint)
             };
-            self.log.append(&mut buffer.records, true, |out| event.write_line(out));
+            self.log.append(&mut buffer.records, &budget.backlog, true, |out| event.write_line(out));
         }
     }
 }

@@ -285,7 +285,7 @@ impl Decider {
             return Err(Reason::NoPolicy);
         };
 
-        if !self.audit.is_writable() {
+        if !self.audit.is_writable() || self.audit.is_backlogged(record.endpoint()) {
             record.deny_without_decision(Reason::AuditUnavailable);
             return Err(Reason::AuditUnavailable);
         }

@@ -179,7 +179,7 @@ fn show_progress(text: &str) {
 }
 
 fn render_chain(report: &VerifyReport) -> String {
-    let VerifyReport { files, lines, torn, begins_inside, deleted_start, faults, last, .. } = report;
+    let VerifyReport { files, lines, torn, discarded, begins_inside, deleted_start, faults, last, .. } = report;
     let mut text: String = faults.iter().flat_map(|fault| [fault, "\n"]).collect();
     if let Some(deletion) = deleted_start {
         let file = cell(&deletion.file);
@@ -191,6 +191,10 @@ fn render_chain(report: &VerifyReport) -> String {
 
     for location in torn {
         text += &format!("{location} was torn by a crash or a full disk; the chain covers it\n");
+    }
+
+    if *discarded > 0 {
+        text += &format!("{discarded} records were discarded because the disk did not take them\n");
     }
 
     if faults.is_empty() {

@@ -17,9 +17,13 @@ use nova_testkit::wait_until;
 
 /// Returns a decider for the active policy of `node`, and its audit sink, which writes to `file`.
 pub(crate) fn new_decider(node: &BundleFixture, file: &Path) -> (Decider, Arc<AuditSink>) {
+    new_decider_with(node, file, true)
+}
+
+pub(crate) fn new_decider_with(node: &BundleFixture, file: &Path, required: bool) -> (Decider, Arc<AuditSink>) {
     let audit = AuditConfig {
         file: file.to_owned(),
-        required: true,
+        required,
         limits: nova_daemon::audit::LogLimits::default(),
         denials_per_second: 100,
         bytes_per_hour: None,

@@ -15,6 +15,7 @@ mod control_support;
 mod credentials_login;
 mod decide;
 mod decide_credentials;
+mod decide_slow_disk;
 mod tls_chains;
 mod tls_constraints;
 mod tls_identity;

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use aws_lc_rs::digest::{Context, Digest, SHA256, digest};
+use nova_audit::LogRecord;
 use serde::{Deserialize, Serialize};
 
 use super::reader::MAX_LINE_LEN;
@@ -29,6 +30,8 @@ const SUFFIX_LEN: usize = PREVIOUS_FIELD.len() + 2 * size_of::<Hash>() + 2;
 const TORN_PREFIX: &[u8] = b"{\"kind\":\"torn\",\"sha256\":\"";
 /// The start of the record of a file that retention deleted.
 const DELETED_PREFIX: &[u8] = b"{\"kind\":\"deleted\",";
+/// The start of the record that counts discarded records.
+const DISCARDED_PREFIX: &[u8] = b"{\"kind\":\"discarded\",";
 /// The `previous` hash of the first line of a chain.
 pub(super) const GENESIS_HASH: Hash = [0; 32];
 /// Maximum number of faults or torn lines that are reported individually.
@@ -172,6 +175,8 @@ pub struct VerifyReport {
     pub lines: u64,
     /// The first 100 torn lines that the chain covers, as `file:line`.
     pub torn: Vec<String>,
+    /// Number of records that were never written, according to the chain.
+    pub discarded: u64,
     /// Whether the first line refers to a predecessor outside the given files.
     pub begins_inside: bool,
     /// The recorded deletion of the file that ended with that predecessor, if there is one.
@@ -346,6 +351,12 @@ impl<'a> Verifier<'a> {
         {
             self.report.deleted_start = Some(deletion);
             self.report.is_deletion_after_known = self.report.has_known;
+        }
+
+        if text.starts_with(DISCARDED_PREFIX)
+            && let Ok(LogRecord::Discarded { count, .. }) = serde_json::from_slice(text)
+        {
+            self.report.discarded = self.report.discarded.saturating_add(count);
         }
 
         let hash = hash(text);

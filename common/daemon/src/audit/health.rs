@@ -24,7 +24,7 @@ static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// The health of an audit log, updated by its writer thread and readable from any thread.
 #[derive(Default)]
 pub struct LogHealth {
-    /// Writes are failing, or records arrive faster than they can be written.
+    /// Writes are failing, or the writer has stopped.
     is_failing: AtomicBool,
     /// The most recent I/O error.
     last_error: ArcSwapOption<Problem>,
@@ -34,7 +34,7 @@ pub struct LogHealth {
     syscall_started_ms: AtomicU64,
     /// Whether the current stall has been reported.
     stall_reported: AtomicBool,
-    /// Number of records that were dropped.
+    /// Number of records that were discarded.
     lost: AtomicU64,
     pub(super) space: FreeSpace,
 }
@@ -65,13 +65,12 @@ impl LogHealth {
 
         let describe = || match self.last_error.load().as_deref() {
             Some(error) => error.clone(),
-            None => Problem::new(ProblemCode::AuditUnwritable, "records are arriving faster than they can be written"),
+            None => Problem::new(ProblemCode::AuditUnwritable, "its writer has stopped"),
         };
         self.is_failing.load(Ordering::Relaxed).then(describe)
     }
 
-    /// Marks the log as failing because the backlog is too large or the writer has exited.
-    pub(super) fn mark_overrun(&self) {
+    pub(super) fn mark_writer_stopped(&self) {
         self.is_failing.store(true, Ordering::Relaxed);
     }
 

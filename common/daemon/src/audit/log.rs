@@ -3,12 +3,13 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
-use std::time::{Duration, Instant};
+use std::sync::mpsc::{RecvTimeoutError, SendError, Sender, channel, sync_channel};
+use std::time::Duration;
 
 use nova_proto::admin::{Problem, ProblemCode};
 use serde::Serialize;
 
+use super::backlog::{BacklogShare, Tally};
 use super::health::LogHealth;
 use super::output::{LogFile, count_lines};
 use super::retention::LogLimits;
@@ -18,21 +19,15 @@ use super::writer::{self, LogDescription, WriterMessage};
 pub const FLUSH_INTERVAL: Duration = Duration::from_millis(100);
 /// Buffer size at which a thread submits its records, in bytes.
 const FLUSH_BYTES: usize = 64 * 1024;
+/// How long a flush waits for a writer that makes no progress.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Delay between attempts to enqueue a flush request.
-const FLUSH_RETRY_INTERVAL: Duration = Duration::from_millis(10);
-/// Capacity of the writer's queue, in batches. When it is full, threads keep their records until the writer catches up.
-const QUEUE_CAPACITY: usize = 1024;
-/// Per-thread backlog, in bytes, above which the log is reported as not writable. Sized so that a stalled writer trips
-/// it, but a burst from one guest does not deny everyone's requests.
-const BACKLOG_THRESHOLD: usize = 1024 * 1024;
-/// Maximum per-thread backlog, in bytes. Further records are dropped and counted as lost.
-const MAX_BACKLOG: usize = 16 * 1024 * 1024;
 
 /// A handle to an open audit log. Clones share the same writer.
 #[derive(Clone)]
 pub struct AuditLog {
-    sender: SyncSender<WriterMessage>,
+    sender: Sender<WriterMessage>,
+    /// The sum of all shares.
+    backlog: BacklogShare,
     health: Arc<LogHealth>,
     description: LogDescription,
 }
@@ -41,6 +36,7 @@ pub struct AuditLog {
 #[derive(Default)]
 pub struct RecordBuffer {
     bytes: Vec<u8>,
+    tally: Tally,
     /// Size of the previous batch, used to preallocate the next one.
     capacity_hint: usize,
 }
@@ -62,36 +58,29 @@ impl AuditLog {
 
     fn start(output: LogFile, description: LogDescription) -> io::Result<Self> {
         let health = Arc::clone(output.health());
-        let (sender, receiver) = sync_channel(QUEUE_CAPACITY);
+        let (sender, receiver) = channel();
         let write = move || writer::run(output, description, &receiver);
         std::thread::Builder::new().name("audit".into()).spawn(write)?;
-        Ok(Self { sender, health, description })
+        Ok(Self { sender, backlog: BacklogShare::default(), health, description })
     }
 
     /// Submits one record immediately. Threads that log every request should batch with a [`RecordBuffer`] instead.
     pub fn record(&self, record: &impl Serialize) {
-        let mut buffer = RecordBuffer::default();
-        self.append(&mut buffer, true, |out| {
+        self.append(&mut RecordBuffer::default(), &BacklogShare::default(), true, |out| {
             serde_json::to_writer(&mut *out, record)?;
             out.push(b'\n');
             serde_json::Result::Ok(())
         });
-        self.finish(buffer);
     }
 
-    /// Submits the remaining records of a buffer that is being discarded. If the writer's queue is full, they are
-    /// counted as lost.
-    pub fn finish(&self, mut buffer: RecordBuffer) {
-        self.submit(&mut buffer);
-        self.health.count_lost(count_lines(&buffer.bytes));
-    }
-
-    /// Appends the output of `write` (one line or nothing) to `buffer` and returns its length.
+    /// Appends the output of `write` (one line or nothing) to `buffer` and returns its length. The line counts towards
+    /// `share` until it is in the file, and is accepted even if that share is full.
     ///
     /// The buffer is submitted if `immediately` is set or it is full, and otherwise by the next [`Self::tick`].
     pub fn append<E>(
         &self,
         buffer: &mut RecordBuffer,
+        share: &BacklogShare,
         immediately: bool,
         write: impl FnOnce(&mut Vec<u8>) -> Result<(), E>,
     ) -> usize {
@@ -102,21 +91,26 @@ impl AuditLog {
         let previous_len = buffer.bytes.len();
         if write(&mut buffer.bytes).is_err() {
             buffer.bytes.truncate(previous_len);
-            self.health.count_lost(1);
+            self.count_discarded();
         }
 
         let written = buffer.bytes.len() - previous_len;
+        buffer.tally.add(share, written);
         if immediately || buffer.bytes.len() >= FLUSH_BYTES {
             self.submit(buffer);
         }
 
-        // The writer has stalled. Drop the newest record, since the older ones show how the stall began.
-        if buffer.bytes.len() > MAX_BACKLOG {
-            buffer.bytes.truncate(previous_len);
-            self.health.count_lost(1);
-        }
-
         written
+    }
+
+    /// Returns whether so many records of `share` wait for the disk that its producer must not cause any more.
+    pub fn is_backlogged(&self, share: &BacklogShare) -> bool {
+        share.is_full(&self.backlog)
+    }
+
+    /// Notes that a record was not appended. The writer logs the count in a `discarded` record.
+    pub fn count_discarded(&self) {
+        self.health.count_lost(1);
     }
 
     /// Submits `buffer` and reports a stalled writer. Each producer thread calls this every [`FLUSH_INTERVAL`].
@@ -135,19 +129,15 @@ impl AuditLog {
     pub fn flush(&self, buffer: &mut RecordBuffer) -> Option<u64> {
         self.submit(buffer);
         let (done_tx, done_rx) = sync_channel(1);
-        let deadline = Instant::now() + FLUSH_TIMEOUT;
-        let mut message = WriterMessage::Flush(done_tx);
+        self.sender.send(WriterMessage::Flush(done_tx)).ok()?;
 
-        // A stalled writer leaves the queue full, so a blocking send could hang forever.
-        while let Err(error) = self.sender.try_send(message) {
-            match error {
-                TrySendError::Full(unsent) if Instant::now() < deadline => message = unsent,
-                _ => return None,
+        loop {
+            let backlog = self.backlog.bytes();
+            match done_rx.recv_timeout(FLUSH_TIMEOUT) {
+                Err(RecvTimeoutError::Timeout) if self.backlog.bytes() < backlog => {}
+                result => return result.ok(),
             }
-            std::thread::sleep(FLUSH_RETRY_INTERVAL);
         }
-
-        done_rx.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()
     }
 
     /// Returns `true` if writes are succeeding and the disk has room for upcoming records.
@@ -188,22 +178,13 @@ impl AuditLog {
         // The record that fills a batch ends beyond the threshold.
         buffer.capacity_hint = bytes.len().min(FLUSH_BYTES) * 17 / 16;
 
-        match self.sender.try_send(WriterMessage::Lines(bytes)) {
-            Ok(()) => {}
-            Err(TrySendError::Full(WriterMessage::Lines(bytes))) => self.retain(buffer, bytes),
-            Err(_) => {
-                self.health.mark_overrun();
-                self.health.count_lost(1);
-            }
-        }
-    }
+        buffer.tally.add(&self.backlog, bytes.len());
+        let charge = std::mem::take(&mut buffer.tally).charge();
 
-    /// Puts a batch back into `buffer` because the writer's queue is full.
-    fn retain(&self, buffer: &mut RecordBuffer, bytes: Vec<u8>) {
-        if bytes.len() > BACKLOG_THRESHOLD {
-            self.health.mark_overrun();
+        if let Err(SendError(WriterMessage::Lines(bytes, _))) = self.sender.send(WriterMessage::Lines(bytes, charge)) {
+            self.health.mark_writer_stopped();
+            self.health.count_lost(count_lines(&bytes));
         }
-        buffer.bytes = bytes;
     }
 }
 
@@ -223,38 +204,44 @@ mod tests {
     }
 
     #[test]
-    fn full_backlog_drops_newest_records() {
-        let (sender, _stalled_receiver) = sync_channel(0);
-        let log = AuditLog { sender, health: Arc::default(), description: DESCRIPTION };
+    fn holds_backlog_until_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
+        std::os::unix::fs::symlink("/dev/full", &path).unwrap();
+        let log = AuditLog::open(&path, DESCRIPTION).unwrap();
+
+        let busy = BacklogShare::default();
         let mut buffer = RecordBuffer::default();
-        for number in 0..20 {
-            let line = [vec![b'a' + number; MAX_BACKLOG / 16 - 1], vec![b'\n']].concat();
-            log.append(&mut buffer, true, |out| {
-                out.extend_from_slice(&line);
-                Ok::<_, ()>(())
-            });
+        let line = [vec![b'a'; (1 << 20) - 1], vec![b'\n']].concat();
+        for _ in 0..70 {
+            log.append(&mut buffer, &busy, true, |out| io::Write::write_all(out, &line));
         }
 
-        assert_eq!((buffer.bytes.len(), buffer.bytes.first(), log.lost()), (MAX_BACKLOG, Some(&b'a'), 4));
-        log.finish(buffer);
-        assert_eq!(log.lost(), 20, "unsubmitted records count as lost");
+        assert_eq!(log.flush(&mut buffer), Some(70));
+        assert!(log.is_backlogged(&busy) && !log.is_backlogged(&BacklogShare::default()));
+
+        std::fs::remove_file(&path).unwrap();
+        assert_eq!((log.flush(&mut buffer), log.lost(), busy.bytes()), (Some(0), 0, 0));
+        assert_eq!(path.metadata().unwrap().len(), 70 << 20);
     }
 
     #[test]
     fn discards_and_counts_partial_record() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
-        let log = AuditLog::open(&path, DESCRIPTION).unwrap();
+        let log = AuditLog::open_chained(&path, LogLimits::default(), DESCRIPTION).unwrap();
         let mut buffer = RecordBuffer::default();
 
         let partial_write = |out: &mut Vec<u8>| {
             out.extend_from_slice(b"{half");
             Err(())
         };
-        assert_eq!(log.append(&mut buffer, false, partial_write), 0);
+        for _ in 0..2 {
+            assert_eq!(log.append(&mut buffer, &BacklogShare::default(), false, partial_write), 0);
+        }
+        assert_eq!((log.flush(&mut buffer), log.lost()), (Some(0), 2));
 
-        log.record(&3);
-        assert_eq!((log.flush(&mut buffer), log.lost()), (Some(0), 1));
-        assert_eq!(std::fs::read(&path).unwrap(), b"3\n");
+        let report = crate::audit::verify_log(&[path], None, |_, _, _| {}).unwrap();
+        assert!(report.faults.is_empty() && report.discarded == 2, "{report:?}");
     }
 }

@@ -2,9 +2,11 @@
 //!
 //! A dedicated thread writes the file and enforces its [`LogLimits`]. Busy threads batch records in a [`RecordBuffer`];
 //! others call [`AuditLog::record`]. If the disk is full or stalled, records are held in memory, and callers can check
-//! [`AuditLog::is_writable`] before performing an action that must be audited. A hash chain makes tampering detectable
-//! (see [`verify_log`]). [`LogReader`] reads the lines back, and `nova-audit` defines their contents.
+//! [`AuditLog::is_writable`] and [`AuditLog::is_backlogged`] before performing an action that must be audited. A hash
+//! chain makes tampering detectable (see [`verify_log`]). [`LogReader`] reads the lines back, and `nova-audit` defines
+//! their contents.
 
+mod backlog;
 mod chain;
 mod health;
 mod log;
@@ -16,6 +18,7 @@ mod search;
 mod unordered;
 mod writer;
 
+pub use backlog::BacklogShare;
 pub use chain::{Deletion, VerifyReport, verify_log};
 pub use health::LogHealth;
 pub use log::{AuditLog, FLUSH_INTERVAL, RecordBuffer};

@@ -11,15 +11,13 @@ use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::libc;
 use nova_audit::LogRecord;
 
+use super::backlog::Charge;
 use super::chain::Chain;
 use super::health::LogHealth;
-use super::retention::{LogLimits, rotation_record};
+use super::retention::{LogLimits, rotation_record, timestamp};
 use super::rotation;
 use crate::files::{self, FileError};
 
-/// Maximum number of bytes buffered while writes are failing. Denials are recorded up to this limit and only counted
-/// beyond it.
-const MAX_PENDING_BYTES: usize = 64 * 1024 * 1024;
 /// Interval between checks for free space and, while idle, for rotation.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks for expired files, and between attempts to rotate after a failure.
@@ -33,6 +31,9 @@ pub(super) struct LogFile {
     pending: Vec<u8>,
     /// Number of bytes of the first pending line that are already in the file.
     partial_len: usize,
+    charges: Vec<Charge>,
+    /// The part of [`LogHealth::lost`] that is in `discarded` records.
+    logged_loss: u64,
     path_checked_at: Instant,
     space_checked_at: Instant,
     health: Arc<LogHealth>,
@@ -51,6 +52,8 @@ impl LogFile {
             file: open(path)?,
             pending: Vec::new(),
             partial_len: 0,
+            charges: Vec::new(),
+            logged_loss: 0,
             path_checked_at: Instant::now(),
             space_checked_at: Instant::now(),
             health: Arc::default(),
@@ -82,13 +85,15 @@ impl LogFile {
     }
 
     pub(super) fn enqueue(&mut self, lines: &[u8]) {
-        if self.pending.len() + lines.len() > MAX_PENDING_BYTES {
-            return self.health.count_lost(count_lines(lines));
-        }
         match &mut self.chain {
             Some(chain) => chain.link(lines, &mut self.pending),
             None => self.pending.extend_from_slice(lines),
         }
+    }
+
+    /// Keeps `charge` until the pending lines are in the file.
+    pub(super) fn hold_until_written(&mut self, charge: Charge) {
+        self.charges.push(charge);
     }
 
     /// Writes pending lines to the file currently at `path`. Lines that cannot be written stay pending for the next
@@ -96,7 +101,8 @@ impl LogFile {
     ///
     /// Returns the error if it differs from the previous one.
     pub(super) fn write(&mut self) -> Option<io::Error> {
-        if self.pending.is_empty() && self.path_checked_at.elapsed() < CHECK_INTERVAL {
+        let is_idle = self.pending.is_empty() && self.unlogged_loss() == 0;
+        if is_idle && self.path_checked_at.elapsed() < CHECK_INTERVAL {
             return None;
         }
 
@@ -106,7 +112,7 @@ impl LogFile {
             self.reopen_if_rotated()
         };
 
-        let written = outcome.and_then(|()| self.write_pending());
+        let written = outcome.and_then(|()| self.write_pending()).and_then(|()| self.log_loss());
         if written.is_ok() && self.is_maintenance_due() {
             let _timer = health.track_syscall();
             health.record_maintenance(self.maintain());
@@ -119,6 +125,22 @@ impl LogFile {
         }
 
         health.record_write(written)
+    }
+
+    fn unlogged_loss(&self) -> u64 {
+        self.health.lost() - self.logged_loss
+    }
+
+    /// Writes a `discarded` record if one is due. It follows a successful write, so none pile up while writes fail.
+    fn log_loss(&mut self) -> io::Result<()> {
+        let count = self.unlogged_loss();
+        if count == 0 {
+            return Ok(());
+        }
+
+        self.enqueue_record(&LogRecord::Discarded { time: timestamp(SystemTime::now()), count })?;
+        self.logged_loss += count;
+        self.write_pending()
     }
 
     fn is_maintenance_due(&self) -> bool {
@@ -212,6 +234,8 @@ impl LogFile {
                 Err(error) => return Err(error),
             }
         }
+
+        self.charges.clear();
         Ok(())
     }
 

@@ -3,6 +3,7 @@
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::Duration;
 
+use super::backlog::Charge;
 use super::output::LogFile;
 use crate::file_watch;
 
@@ -25,7 +26,7 @@ pub struct LogDescription {
 /// A message from a producer thread to the writer.
 pub(super) enum WriterMessage {
     /// A batch of complete lines.
-    Lines(Vec<u8>),
+    Lines(Vec<u8>, Charge),
     /// A flush request. The writer replies with the number of lines that it could not write.
     Flush(SyncSender<u64>),
 }
@@ -80,9 +81,10 @@ fn coalesce(log: &mut LogFile, first: WriterMessage, receiver: &Receiver<WriterM
     loop {
         match message {
             WriterMessage::Flush(reply) => return Some(reply),
-            WriterMessage::Lines(lines) => {
+            WriterMessage::Lines(lines, charge) => {
                 batch_len += lines.len();
                 log.enqueue(&lines);
+                log.hold_until_written(charge);
             }
         }
 

@@ -1,6 +1,6 @@
 //! `nova-kube-agent audit --complete`: prints all network records of a namespace, for `nova suggest`.
 //!
-//! Two kinds of record report gaps: `torn`, and a `rotated` record whose preceding file is gone.
+//! Three kinds of record report gaps: `torn`, `discarded`, and a `rotated` record whose preceding file is gone.
 
 use std::fs;
 use std::io::{self, Write};
@@ -46,7 +46,7 @@ fn copy(dir: &Path, output: &mut impl Write, is_selected: impl Fn(&Record) -> bo
     for file in files {
         let read = file.for_each_line(|line| {
             let is_copied = match Record::parse(line) {
-                Ok(Record::Log(LogRecord::Torn { .. })) => true,
+                Ok(Record::Log(LogRecord::Torn { .. } | LogRecord::Discarded { .. })) => true,
                 Ok(Record::Log(LogRecord::Rotated { .. })) => is_first,
                 Ok(record) => is_selected(&record),
                 Err(_) => false,

@@ -105,8 +105,10 @@ impl Simulation {
         self.outcome.records += 1;
         let record: NetworkRecord = serde_json::from_slice(line).unwrap_or_default();
         let Some(kind) = record.call_kind() else {
-            if !matches!(Record::parse(line), Ok(Record::Log(LogRecord::Rotated { .. } | LogRecord::Deleted { .. }))) {
-                self.skip(Unjudged::Unreadable, &record, 1);
+            match Record::parse(line) {
+                Ok(Record::Log(LogRecord::Rotated { .. } | LogRecord::Deleted { .. })) => {}
+                Ok(Record::Log(LogRecord::Discarded { count, .. })) => self.skip(Unjudged::Unreadable, &record, count),
+                _ => self.skip(Unjudged::Unreadable, &record, 1),
             }
             return;
         };

@@ -87,18 +87,26 @@ pub(super) struct Server(Arc<[Arc<Call>]>);
 
 impl Call {
     pub(super) fn random(route: &'static Route, version: Version, path: String, rng: &mut fastrand::Rng) -> Self {
-        let upload = rng.choice([Course::Complete, Course::Endless, Course::Endless, Course::Stall, Course::Reset]);
+        let uploads = [Course::Complete, Course::Endless, Course::Endless, Course::Stall, Course::Reset];
         let replies =
             [Reply::AfterUpload, Reply::Early, Reply::Early, Reply::Never, Reply::Endless, Reply::Stall, Reply::Reset];
+        let upload = rng.choice(uploads).unwrap();
+        let reply = rng.choice(replies).unwrap();
+        let has_length = rng.bool();
+
+        // Such an exchange can complete while its body is unread, and the server would then stall the connection's next
+        // call as well.
+        let mut request = Transfer::random(rng);
+        request.is_receiver_stalled &= (upload, reply) != (Course::Complete, Reply::Early);
 
         Self {
             route,
             version,
             path,
-            upload: upload.unwrap(),
-            reply: rng.choice(replies).unwrap(),
-            has_length: rng.bool(),
-            request: Transfer::random(rng),
+            upload,
+            reply,
+            has_length,
+            request,
             response: Transfer::random(rng),
             has_arrived: AtomicBool::default(),
             server_activity: Arc::default(),

@@ -136,6 +136,9 @@ pub(super) fn add_line(log: &mut impl RecordLog, scope: &Scope<'_>, config: &Val
         Record::Log(LogRecord::Torn { .. }) => {
             log.add_gap(format!("a supervisor of node {node} crashed, which loses its latest records"))
         }
+        Record::Log(LogRecord::Discarded { .. }) => {
+            log.add_gap(format!("a supervisor of node {node} discarded records that its disk did not take"))
+        }
         _ if event.tenant() != scope.namespace => {}
         _ if has_run_workload(config, &event) => log.add(event),
         _ => log.add_gap(format!(

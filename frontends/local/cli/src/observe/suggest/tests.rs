@@ -354,6 +354,7 @@ fn reports_gaps_and_forgeries() {
     let foreign = to_api(&json!({}), "GET /");
     for (record, gap) in [
         (json!({"kind": "rotated", "time": "\n\u{1b}"}), r"before \n\u{1b}"),
+        (json!({"kind": "discarded", "count": 7}), "discarded records"),
         (with(web_to_api(""), &json!({"kind": "summary", "count": 7})), "7 calls"),
         (with(denied(web_to_api(""), "bad_path"), &json!({"input": null, "input_hash": null})), "overlong"),
         (with(web_to_api(""), &json!({"input_hash": "2-0"})), "damaged"),
