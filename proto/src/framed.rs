@@ -17,10 +17,13 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use crate::coop;
 use crate::frame::{HEADER_LEN, MAX_PAYLOAD, Record};
 
 /// Record length from which shifting the payload within the buffer costs more than a separate read for its header.
 const LARGE_RECORD_LEN: usize = 8 * 1024;
+/// Stripping this many header bytes takes about as long as a read.
+const HEADER_BYTES_PER_BUDGET_UNIT: usize = 1024;
 
 /// A stream with half-close and reset, implemented as records over `S`.
 #[derive(Debug)]
@@ -208,6 +211,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for FramedStream<S> {
             }
 
             let payload_len = this.reader.strip_headers(read);
+            coop::spend((read.len() - payload_len) / HEADER_BYTES_PER_BUDGET_UNIT);
             buf.set_filled(before + payload_len);
 
             if payload_len > 0 {
@@ -388,6 +392,20 @@ mod tests {
     fn run<T>(test: impl Future<Output = T>) -> T {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         runtime.block_on(async { tokio::time::timeout(std::time::Duration::from_secs(10), test).await.unwrap() })
+    }
+
+    #[test]
+    fn tiny_records_spend_budget() {
+        for (record_len, has_budget) in [(4096, true), (1, false)] {
+            let record = [&Record::Data(record_len).encode()[..], &vec![0; record_len]].concat();
+            let (mut wire, mut stream) = framed(1 << 20);
+
+            run(async {
+                wire.write_all(&record.repeat(256 * 1024 / record.len())).await.unwrap();
+                assert!(stream.read(&mut vec![0; 1 << 20]).await.unwrap() > 0);
+                assert_eq!(tokio::task::coop::has_budget_remaining(), has_budget);
+            });
+        }
     }
 
     async fn read_all(wire_bytes: &[u8]) -> (Vec<u8>, Option<io::ErrorKind>) {

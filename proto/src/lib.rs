@@ -14,6 +14,8 @@
 pub mod admin;
 pub mod broker;
 pub mod container;
+#[cfg(feature = "io")]
+pub mod coop;
 pub mod frame;
 #[cfg(feature = "io")]
 pub mod framed;

@@ -10,10 +10,14 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use nova_daemon::net::authority_rewrite::AuthorityRewriter;
+use nova_proto::coop;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::closing::LingeringClose;
 use crate::frames::{FloodReason, FrameTracker, PeerActivity, PeerRole, ResetBudget, StreamRejection};
+
+/// Handling this many frames takes about as long as a read.
+const FRAMES_PER_BUDGET_UNIT: usize = 8;
 
 /// An HTTP/2 transport that counts frames and stops reading once it detects a flood.
 ///
@@ -171,10 +175,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for CountedIo<S> {
         if let Some(names) = &mut this.socket_names {
             names.rewrite(&mut buf.filled_mut()[before..]);
         }
-        if let Err(flood) = this.frames.borrow_mut().on_received(&buf.filled()[before..], Instant::now()) {
+
+        let mut frames = this.frames.borrow_mut();
+        if let Err(flood) = frames.on_received(&buf.filled()[before..], Instant::now()) {
             this.flood_signal.0.set(Some(flood));
         }
 
+        coop::spend(frames.take_frame_count() / FRAMES_PER_BUDGET_UNIT);
         Poll::Ready(Ok(()))
     }
 }
@@ -220,5 +227,25 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for CountedIo<S> {
             PeerRole::Server => LingeringClose::shutdown_only(),
         });
         closing.poll(&mut this.inner, cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn tiny_frames_spend_budget() {
+        for (len, has_budget) in [(255, true), (1, false)] {
+            let data_frame = [&[0, 0, len, 0, 0, 0, 0, 0, 1][..], &vec![0; len.into()]].concat();
+            let (mut server, io) = duplex(16_384);
+            server.write_all(&data_frame.repeat(16_384 / data_frame.len())).await.unwrap();
+
+            let mut io = CountedIo::new(io, PeerRole::Server);
+            assert!(io.read(&mut [0; 16_384]).await.unwrap() > 0);
+            assert_eq!(tokio::task::coop::has_budget_remaining(), has_budget);
+        }
     }
 }

@@ -10,6 +10,7 @@ use nova_audit::Reason;
 use nova_daemon::clock::Deadline;
 use nova_identity::PeerIdentity;
 use tokio::sync::{Semaphore, watch};
+use tokio::task::unconstrained;
 use tokio::time::{Instant, sleep_until};
 
 use crate::endpoint::port::{OpenPort, PortStage};
@@ -49,7 +50,8 @@ pub enum ConnectionEvent {
 /// Resolves when the endpoint or `port` has closed and the grace period has elapsed. The connection must then be
 /// dropped.
 pub fn until_close_deadline(endpoint: &Endpoint, port: Option<&OpenPort>) -> impl Future<Output = ()> {
-    poll_on_wake(async move {
+    // The connection is polled first, and a busy one leaves none of the task's budget.
+    poll_on_wake(unconstrained(async move {
         match port {
             Some(port) => tokio::select! {
                 () = until_closed(endpoint) => {}
@@ -58,7 +60,7 @@ pub fn until_close_deadline(endpoint: &Endpoint, port: Option<&OpenPort>) -> imp
             None => until_closed(endpoint).await,
         }
         tokio::time::sleep(CLOSE_GRACE_PERIOD).await;
-    })
+    }))
 }
 
 /// Resolves when the endpoint is closed or suspended.

@@ -1,5 +1,6 @@
 //! Per-connection HTTP limits, and the enforcement of bandwidth limits and progress timeouts on bodies.
 
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -15,6 +16,10 @@ use tokio::time::Instant;
 use crate::endpoint::Endpoint;
 use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::limits::flow::Flow;
+
+/// Number of frames after which a body lets other connections run. Its sender chooses their size, so bytes would not
+/// measure the work. Their reads and writes take less than Tokio's budget, which leaves some for the opposite direction.
+const MAX_FRAMES_PER_TURN: u32 = 32;
 
 /// Limits for one HTTP server connection.
 pub struct HttpLimits {
@@ -77,7 +82,7 @@ impl BodyRules {
     }
 }
 
-/// Enforces optional [`BodyRules`] on one body.
+/// Enforces optional [`BodyRules`] on one body, and keeps it from holding its thread.
 #[derive(Default)]
 pub(super) struct PacedBody {
     rules: Option<BodyRules>,
@@ -87,6 +92,8 @@ pub(super) struct PacedBody {
     delay: LazyTimer,
     /// The remainder of the same frame.
     uncharged: Bytes,
+    /// Frames since the source was last pending.
+    turn_frames: u32,
 }
 
 impl PacedBody {
@@ -118,7 +125,9 @@ impl PacedBody {
                 continue;
             }
 
+            ready!(self.poll_turn(cx));
             let Poll::Ready(frame) = source(cx) else {
+                self.turn_frames = 0;
                 return self.progress.poll_timeout(self.rules.as_ref(), cx).map(|()| Some(Err(timeout_error())));
             };
 
@@ -138,6 +147,17 @@ impl PacedBody {
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
         }
+    }
+
+    fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.turn_frames < MAX_FRAMES_PER_TURN {
+            self.turn_frames += 1;
+            return Poll::Ready(());
+        }
+
+        // Unlike `wake_by_ref`, this makes Tokio poll for I/O first, so the tasks of other connections can wake.
+        self.turn_frames = 0;
+        pin!(tokio::task::yield_now()).poll(cx)
     }
 
     fn charge_next(&mut self) {
@@ -188,5 +208,32 @@ impl Progress {
             self.deadline.start(timeout.saturating_sub(self.waited));
         }
         self.deadline.poll(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn ready_body_yields() {
+        let mut body = PacedBody::default();
+        let source = |_: &mut Context<'_>| Poll::Ready(Some(Ok(Frame::data(Bytes::from_static(b"x")))));
+
+        let mut frames = 0;
+        let mut turns = 0;
+        poll_fn(|cx| {
+            turns += 1;
+            while frames < 10 * MAX_FRAMES_PER_TURN {
+                ready!(body.poll(cx, source, || ()));
+                frames += 1;
+            }
+            Poll::Ready(())
+        })
+        .await;
+
+        assert_eq!(turns, 10);
     }
 }

@@ -22,6 +22,7 @@ use crate::authz::{GrantedCertificate, Permit};
 use crate::cause::log_cause;
 use crate::endpoint::Endpoint;
 use crate::net::stream::Stream;
+use crate::net::tls_records::RecordReader;
 use crate::tls::{
     ALPN_HTTP2, ALPN_NOVA, Callee, ExternalRoots, HandshakeError, TlsVersions, TrustCell, client_config_for_external,
     client_config_for_spiffe_id, client_config_for_workload, with_client_certificate,
@@ -228,7 +229,7 @@ async fn handshake(
             HandshakeError::Timeout
         }
         Ok(Ok(tls)) => {
-            let stream = Stream::TlsClient(Box::new(tls), None);
+            let stream = Stream::TlsClient(RecordReader::boxed(tls), None);
             if needs_http2 && !matches!(stream.alpn(), Some(ALPN_HTTP2 | ALPN_NOVA)) {
                 return Err(
                     UpstreamDialError::for_addr(Reason::UpstreamMalformed, addr).with_detail(DetailCode::NoHttp2)

@@ -20,4 +20,5 @@ pub mod routes;
 pub mod run_dir;
 pub(crate) mod slot;
 pub(crate) mod stream;
+pub(crate) mod tls_records;
 pub(crate) mod udp;

@@ -19,6 +19,7 @@ use tokio_rustls::{client, server};
 
 use super::liveness::{PeerMonitor, SendBacklog};
 use super::outbound::set_socket_options;
+use super::tls_records::RecordReader;
 use crate::limits::addresses::Address;
 use crate::limits::circuit_breaker::DestinationPermit;
 use crate::limits::links::LinkPermit;
@@ -32,11 +33,11 @@ pub enum Stream {
     /// audit records show.
     Dialled(TcpStream, Arc<DestinationPermit>, Arc<Address>),
     /// TLS terminated by the supervisor.
-    TlsServer(Box<server::TlsStream<TcpStream>>),
+    TlsServer(Box<RecordReader<server::TlsStream<TcpStream>>>),
     /// An app's outbound TLS, terminated by the supervisor in place of the destination.
-    Intercepted(Box<server::TlsStream<PrefixedStream>>),
+    Intercepted(Box<RecordReader<server::TlsStream<PrefixedStream>>>),
     /// TLS originated by the supervisor, over TCP or a parent proxy's tunnel. Includes the callee if it has an SVID.
-    TlsClient(Box<client::TlsStream<Stream>>, Option<Arc<Callee>>),
+    TlsClient(Box<RecordReader<client::TlsStream<Stream>>>, Option<Arc<Callee>>),
     /// A connection to a guest, with its reservation against the relay's connection limit.
     Guest(Box<GuestStream>, LinkPermit),
 }
@@ -140,14 +141,14 @@ fn set_reset_on_close(tcp: &TcpStream, reset: bool) {
 /// These would otherwise wait for the next write, but a client that requests renegotiation sends nothing until it
 /// receives the alert.
 fn poll_read_tls<S: AsyncRead + AsyncWrite + Unpin>(
-    tls: &mut server::TlsStream<S>,
+    tls: &mut RecordReader<server::TlsStream<S>>,
     cx: &mut Context<'_>,
     buf: &mut ReadBuf<'_>,
 ) -> Poll<io::Result<()>> {
-    let read = Pin::new(&mut *tls).poll_read(cx, buf);
+    let read = tls.poll_read_records(cx, buf);
     if read.is_pending()
         && tls.get_ref().1.wants_write()
-        && let Poll::Ready(Err(error)) = Pin::new(tls).poll_flush(cx)
+        && let Poll::Ready(Err(error)) = Pin::new(&mut **tls).poll_flush(cx)
     {
         return Poll::Ready(Err(error));
     }
@@ -159,9 +160,18 @@ macro_rules! delegate {
     ($self:ident, $inner:ident => $call:expr) => {
         match $self.get_mut() {
             Stream::Tcp($inner) | Stream::Dialled($inner, ..) => $call,
-            Stream::TlsServer($inner) => $call,
-            Stream::Intercepted($inner) => $call,
-            Stream::TlsClient($inner, _) => $call,
+            Stream::TlsServer(tls) => {
+                let $inner = &mut ***tls;
+                $call
+            }
+            Stream::Intercepted(tls) => {
+                let $inner = &mut ***tls;
+                $call
+            }
+            Stream::TlsClient(tls, _) => {
+                let $inner = &mut ***tls;
+                $call
+            }
             Stream::Guest($inner, _) => $call,
         }
     };
@@ -174,7 +184,7 @@ impl AsyncRead for Stream {
             Self::Tcp(tcp) | Self::Dialled(tcp, ..) => Pin::new(tcp).poll_read(cx, buf),
             Self::TlsServer(tls) => poll_read_tls(tls, cx, buf),
             Self::Intercepted(tls) => poll_read_tls(tls, cx, buf),
-            Self::TlsClient(tls, _) => Pin::new(tls).poll_read(cx, buf).map_err(mark_certificate_rejection),
+            Self::TlsClient(tls, _) => tls.poll_read_records(cx, buf).map_err(mark_certificate_rejection),
             Self::Guest(guest, _) => Pin::new(guest).poll_read(cx, buf),
         }
     }

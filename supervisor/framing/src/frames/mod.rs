@@ -122,6 +122,8 @@ pub struct FrameTracker {
     open: BTreeSet<u32>,
     activity: PeerActivity,
     resets_sent: u32,
+    /// Frames received since the last [`Self::take_frame_count`].
+    frame_count: usize,
 }
 
 impl FrameTracker {
@@ -145,6 +147,7 @@ impl FrameTracker {
             open: BTreeSet::new(),
             activity: PeerActivity::default(),
             resets_sent: 0,
+            frame_count: 0,
         }
     }
 
@@ -153,10 +156,16 @@ impl FrameTracker {
         self.resets = TokenBucket::new(budget.burst, budget.per_second, self.resets.last_refill);
     }
 
+    /// Returns the number of frames received since the previous call.
+    pub(crate) fn take_frame_count(&mut self) -> usize {
+        std::mem::take(&mut self.frame_count)
+    }
+
     /// Processes bytes received from the peer. Fails with the budget that they exhaust, if any.
     pub fn on_received(&mut self, mut bytes: &[u8], now: Instant) -> Result<(), FloodReason> {
         self.activity = PeerActivity { sent_bytes: true, owes_reply: false, ..self.activity };
         while let Some(Frame { length, kind, flags, stream, .. }) = self.received.next(&mut bytes) {
+            self.frame_count += 1;
             self.activity.sent_payload |= matches!(kind, HEADERS | DATA);
             self.finish_header_block();
 

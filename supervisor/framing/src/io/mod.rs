@@ -279,8 +279,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ValidatedIo<S> {
     /// Applies the validator's replacement, if any, to the end of the released bytes.
     fn apply_replacement(&mut self) {
         let Some(replacement) = self.exchange.take_replacement() else { return };
+        let start = self.released - replacement.length;
+
+        // Every chunk can have an extension to remove, so the cost must not depend on the input that follows it.
+        if let Some(removed) = replacement.length.checked_sub(replacement.text.len()) {
+            self.read_buf.copy_within(..start, removed);
+            self.read_buf[start + removed..self.released].copy_from_slice(&replacement.text);
+            self.read_buf.advance(removed);
+            self.released -= removed;
+            return;
+        }
+
         let rest = self.read_buf.split_off(self.released);
-        self.read_buf.truncate(self.released - replacement.length);
+        self.read_buf.truncate(start);
         self.read_buf.extend_from_slice(&replacement.text);
         self.released = self.read_buf.len();
         self.read_buf.extend_from_slice(&rest);

@@ -90,6 +90,7 @@ impl StreamDrain {
             self.discarded_bytes.set(self.discarded_bytes.get() + data.len());
             // Fails only if the stream is closed, in which case the window no longer matters.
             let _ = self.stream().flow_control().release_capacity(data.len());
+            tokio::task::coop::consume_budget().await;
         }
     }
 }

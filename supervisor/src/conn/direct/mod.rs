@@ -19,9 +19,6 @@ use crate::endpoint::quota::SharedLease;
 use crate::limits::memory::MemoryAccount;
 use crate::net::stream::PrefixedStream;
 
-/// Number of writes after which a body lets other connections run.
-const MAX_WRITES_PER_POLL: usize = 16;
-
 /// The stream of an HTTP/1 connection, as it passes between the direct path and hyper.
 pub(crate) type Http1Io = Box<ValidatedIo<PrefixedStream>>;
 
@@ -128,7 +125,7 @@ impl DirectConnection {
             return self.poll_flush(cx);
         }
 
-        for _ in 0..MAX_WRITES_PER_POLL {
+        loop {
             let queued = self.poll_queue(cx, body)?;
             if body.is_none() && self.try_defer_flush(cx)? {
                 return Poll::Pending;
@@ -141,9 +138,6 @@ impl DirectConnection {
                 return Poll::Ready(Ok(()));
             }
         }
-
-        cx.waker().wake_by_ref();
-        Poll::Pending
     }
 
     /// Writes the queued output, without waiting for the [`write_batch`].

@@ -15,6 +15,7 @@ use super::{ParentProxy, ProxyFiles};
 use crate::cause::log_cause;
 use crate::dial::UpstreamDialError;
 use crate::net::stream::{Stream, write_and_flush};
+use crate::net::tls_records::RecordReader;
 use crate::tls::HandshakeError;
 
 /// Covers the TLS handshake with the proxy and the CONNECT exchange. Proxies dial the destination before they respond.
@@ -89,7 +90,7 @@ async fn connect_tls(parent: &ParentProxy, files: &ProxyFiles, stream: Stream) -
     let name = ServerName::try_from(parent.config.url.host.as_str().to_owned()).map_err(|_| TunnelError::Identity)?;
     let connected = TlsConnector::from(Arc::clone(config)).connect(name, stream).await;
     match connected.inspect_err(|error| log_cause!(error, "TLS handshake with the proxy failed")) {
-        Ok(tls) => Ok(Stream::TlsClient(Box::new(tls), None)),
+        Ok(tls) => Ok(Stream::TlsClient(RecordReader::boxed(tls), None)),
         Err(error) if HandshakeError::from_io(&error) == HandshakeError::Closed => Err(TunnelError::Closed),
         Err(_) => Err(TunnelError::Identity),
     }

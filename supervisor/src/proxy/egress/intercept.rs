@@ -24,6 +24,7 @@ use crate::audit::Record;
 use crate::cause::log_cause;
 use crate::endpoint::HandshakeKind;
 use crate::net::stream::{PrefixedStream, Stream, write_and_flush};
+use crate::net::tls_records::RecordReader;
 use crate::protocol::client_hello::{HelloOutcome, read_client_hello};
 use crate::tls::{ALPN_HTTP1, ALPN_HTTP1_0, ALPN_HTTP2};
 
@@ -175,7 +176,7 @@ async fn read_first_bytes(
     let reason = match unless_drained(&guest.endpoint, reading).await {
         Some(Ok(Ok(read @ 1..))) => {
             first.truncate(read);
-            return Ok(PrefixedStream::new(first.into(), Stream::Intercepted(tls)));
+            return Ok(PrefixedStream::new(first.into(), Stream::Intercepted(RecordReader::boxed(*tls))));
         }
         Some(Ok(Ok(_))) => {
             return Err(rejected(CaRejection::ClosedWithoutRequest));
@@ -185,7 +186,7 @@ async fn read_first_bytes(
         None => Reason::Draining,
     };
 
-    Stream::Intercepted(tls).abort().await;
+    Stream::Intercepted(RecordReader::boxed(*tls)).abort().await;
     Err(failure(reason))
 }
 

@@ -30,6 +30,7 @@ use crate::audit::Record;
 use crate::cause::log_cause;
 use crate::endpoint::{Endpoint, HandshakeKind};
 use crate::net::stream::Stream;
+use crate::net::tls_records::RecordReader;
 use crate::protocol::preamble::{HELLO_LEN, Hello};
 use crate::tls::{
     ALPN_HTTP1, ALPN_HTTP1_0, ALPN_HTTP2, ALPN_NOVA, Certificates, ClientAuth, HandshakeError, PeerIdentity,
@@ -162,7 +163,7 @@ impl TlsTerminator {
         let _ = quickack(tls.get_ref().0);
         let identity = mutual.then(|| peer_identity(tls.get_ref().1, &self.verifier));
         let identity = identity.transpose().map_err(TlsAcceptError::Failed)?;
-        let mut stream = Stream::TlsServer(Box::new(tls));
+        let mut stream = Stream::TlsServer(RecordReader::boxed(tls));
         let hello = match &identity {
             Some(peer) if stream.alpn() == Some(ALPN_NOVA) => {
                 Some(read_hello(endpoint, &mut stream, peer, source).await?)
