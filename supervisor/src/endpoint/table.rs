@@ -4,7 +4,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use nova_model::Backend;
 use nova_proto::ids::PodUid;
 use tokio::sync::watch;
 
@@ -30,12 +29,6 @@ impl Endpoints {
 
     pub(crate) fn by_ip(&self, ip: IpAddr) -> Option<&Arc<Endpoint>> {
         self.by_ip.get(&ip)
-    }
-
-    /// Returns the endpoint with the given `AF_VSOCK` CID. This is a linear search, because a CID may change within a
-    /// generation.
-    pub fn by_cid(&self, cid: u32) -> Option<&Arc<Endpoint>> {
-        self.iter().find(|endpoint| endpoint.spec().guest.backend == Backend::Vsock { cid })
     }
 
     /// Iterates over all endpoints in arbitrary order.
@@ -172,7 +165,7 @@ impl EndpointTable {
 pub(crate) mod tests {
     use std::time::Duration;
 
-    use nova_model::{Guest, HealthPlan, Limits, State, Workload};
+    use nova_model::{Backend, Guest, HealthPlan, Limits, State, Workload};
     use nova_proto::ids::{BootToken, SpiffeId, TenantId, WorkloadId};
 
     use super::*;
@@ -219,7 +212,7 @@ pub(crate) mod tests {
         table.remove(&a.spec().pod_uid);
         let current = table.load();
         assert!(current.by_ip("10.0.0.1".parse().unwrap()).is_none());
-        assert!(current.by_cid(3).is_none() && current.is_empty());
+        assert!(current.is_empty());
     }
 
     #[test]
@@ -257,6 +250,6 @@ pub(crate) mod tests {
         let current = table.load();
         assert_eq!(current.len(), 1);
         assert!(current.by_ip("10.0.0.1".parse().unwrap()).is_none());
-        assert!(current.by_cid(3).is_some_and(|found| Arc::ptr_eq(found, &next)));
+        assert!(current.by_ip(next.spec().ip).is_some_and(|found| Arc::ptr_eq(found, &next)));
     }
 }

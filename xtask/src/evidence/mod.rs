@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn excluded_checks_are_not_run() -> anyhow::Result<()> {
         use Status::{NotRun, Passed};
-        for (full, expected) in [(false, [Passed, Passed, NotRun]), (true, [Passed; 3])] {
+        for (full, expected) in [(false, [Passed, Passed, Passed, NotRun]), (true, [Passed; 4])] {
             let args = Args { items: vec![2], full, json: false };
             let results = evaluate(&args, claims::items()?, |_| (Passed, String::new()));
             assert_eq!(results.len(), 8);

@@ -1,4 +1,4 @@
-//! Accepts guest connections with the supervisor's own vsock listener, endpoint table and hello reader.
+//! Accepts guest connections with the supervisor's own vsock listener and hello reader.
 
 use std::io;
 use std::sync::Arc;
@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use nova_daemon::guest::{GuestSocket, GuestStream, ReceiveHelloError, VsockListener, receive};
 use nova_daemon::net::unix::UnixStream;
+use nova_model::Backend;
 use nova_proto::hello::{Hello, HelloKind};
 use nova_supervisor::endpoint::table::EndpointTable;
 use tokio::sync::mpsc;
@@ -96,7 +97,9 @@ async fn identify(
     sender: mpsc::UnboundedSender<GuestConnection>,
 ) {
     let start = Instant::now();
-    let endpoint = table.load().by_cid(cid).map(|endpoint| endpoint.spec());
+    let endpoints = table.load();
+    let endpoint =
+        endpoints.iter().map(|endpoint| endpoint.spec()).find(|spec| spec.guest.backend == Backend::Vsock { cid });
     let hello = match (&endpoint, UnixStream::new(socket)) {
         (Some(spec), Ok(stream)) => receive(stream, spec.guest.boot_token).await,
         _ => Err(ReceiveHelloError::Invalid),

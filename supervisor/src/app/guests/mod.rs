@@ -187,11 +187,15 @@ struct VsockEntry {
 pub(super) async fn accept_vsock(listener: VsockListener, registry: Arc<VsockRegistry>, mut backoff: AcceptBackoff) {
     loop {
         let (cid, stream) = backoff.next("vsock guests", || listener.accept()).await;
-        let entry = lock(&registry.entries).get(&cid).cloned();
-        let Some(guest) = entry else {
-            registry.unknown_cids.record(cid);
-            continue;
-        };
+        registry.dispatch(cid, stream).await;
+    }
+}
+
+impl VsockRegistry {
+    /// Passes a connection to the endpoint that has its peer's CID, or closes it if there is none. Never waits.
+    async fn dispatch(&self, cid: u32, stream: GuestSocket) {
+        let entry = lock(&self.entries).get(&cid).cloned();
+        let Some(guest) = entry else { return self.unknown_cids.record(cid) };
 
         let mut admitting = Box::pin(Arc::clone(&guest.acceptor).admit());
 
@@ -232,3 +236,6 @@ impl Drop for VsockGuest {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;
