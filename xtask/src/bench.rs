@@ -15,6 +15,11 @@ use crate::stage::Stage;
 use crate::tools::ToolSet;
 use crate::{layout, lint, paths, report, setup};
 
+/// Parts of the names of the tests that `isolation` and `failover` run.
+pub(crate) const ISOLATION_SCENARIOS: &[&str] =
+    &["hostile::", "serves_neighbour", "drain::closes_pooled_guest_connections", "drain::zero", "scale::"];
+pub(crate) const FAILOVER_SCENARIOS: &[&str] = &["cluster::recovers", "cluster::avoids"];
+
 /// Arguments of `cargo xtask bench`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -253,13 +258,12 @@ fn record(name: &str, bench: &mut Command, args: &Args) -> anyhow::Result<ExitCo
 
 fn isolation(args: &Args) -> anyhow::Result<ExitCode> {
     ensure!(nix::unistd::geteuid().is_root(), "`isolation` needs root");
-    let scenarios = ["hostile::", "serves_neighbour", "drain::idle_connections", "drain::zero", "scale::"];
-    enforce_budgets(args, "--test=node", &scenarios)
+    enforce_budgets(args, "--test=node", ISOLATION_SCENARIOS)
 }
 
 fn failover(args: &Args) -> anyhow::Result<ExitCode> {
     setup::install(&[ToolSet::Namespaces, ToolSet::Interop])?;
-    enforce_budgets(args, "--test=integration", &["cluster::recovers", "cluster::avoids"])
+    enforce_budgets(args, "--test=integration", FAILOVER_SCENARIOS)
 }
 
 /// Runs test scenarios that call `nova_testkit::latency::report`, one at a time and with their budgets enforced.

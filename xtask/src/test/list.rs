@@ -14,16 +14,24 @@ use crate::{paths, report};
 /// The supervisor's test binary that tests the library in process.
 const IN_PROCESS_TARGET: &str = "parts";
 /// The modules of the supervisor's tests that run on both of its HTTP/1 paths.
-const HTTP1_MODULES: [&str; 10] = [
+pub(super) const HTTP1_MODULES: &[&str] = &[
     "audit::close_reasons::",
-    "egress::cases::",
+    "audit::in_progress::",
+    "credentials::filter::",
+    "credentials::secrecy::",
     "egress::denials::",
+    "egress::matrix::",
     "egress::paths::",
     "egress::request_targets::",
     "endpoints::drain::",
+    "exchanges::",
     "failover::retries::",
+    "hostile::",
     "http1::",
+    "ingress::",
+    "intercept::tunnels::",
     "observability::success_rate::",
+    "policy::mcp::",
     "responses::",
 ];
 

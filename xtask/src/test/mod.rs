@@ -4,6 +4,7 @@
 
 mod group;
 mod list;
+mod name_lists;
 mod prerequisites;
 mod previous;
 mod rerun;
@@ -28,7 +29,7 @@ use crate::dist::images;
 use crate::stage::Stage;
 use crate::tools::ToolSet;
 use crate::tools::pinned::NEXTEST;
-use crate::{claims, cross, dist, fuzz, layout, lint, paths, report, setup};
+use crate::{cross, dist, fuzz, layout, lint, paths, report, setup};
 
 /// Duration of each fuzz target in `--all`.
 pub(crate) const FUZZ_SECONDS: u64 = 10;
@@ -109,7 +110,7 @@ pub(crate) fn run_matching(filter: Vec<String>) -> anyhow::Result<Vec<(String, O
     let cargo_args = CI_BUILD;
     let mut summary = Summary::default();
     let all = summary.phase("build", |_| list::build(cargo_args))?;
-    check_claims(&all)?;
+    name_lists::check(&all)?;
 
     if filter.is_empty() {
         return Ok(Vec::new());
@@ -140,10 +141,6 @@ fn outcome(test: &Test, selection: &Selection<'_>, summary: &Summary) -> Outcome
     if passed > 0 && passed == selected { Outcome::Passed } else { Outcome::Failed }
 }
 
-fn check_claims(all: &[Test]) -> anyhow::Result<()> {
-    claims::check_names(&all.iter().map(|test| test.name.as_str()).collect::<Vec<_>>())
-}
-
 fn run_phases(args: &Args, summary: &mut Summary) -> anyhow::Result<()> {
     let tier = args.tier();
     let should_lint = args.is_unfiltered() && tier >= Tier::Ci;
@@ -160,7 +157,7 @@ fn run_phases(args: &Args, summary: &mut Summary) -> anyhow::Result<()> {
     if should_lint {
         let warnings = summary.phase("clippy", |_| lint::build_warnings(cargo_args));
         summary.check("clippy", warnings);
-        summary.check("evidence table", check_claims(&all).map(|()| lint::Verdict::Passed));
+        summary.check("lists of test names", name_lists::check(&all).map(|()| lint::Verdict::Passed));
         if summary.failed > 0 {
             return Ok(());
         }

@@ -32,6 +32,8 @@ impl Report {
 
 /// Runs the tests that libtest's `args` select under Valgrind. Panics if one fails.
 pub fn check_tests(args: &[&str]) -> Report {
+    assert_filters_match(args);
+
     let dir = prepare();
     let mut command = Command::new("env");
     command.args(valgrind(dir.path())).arg(env::current_exe().unwrap());
@@ -40,6 +42,8 @@ pub fn check_tests(args: &[&str]) -> Report {
 
 /// Like [`check_tests`], but Valgrind runs the supervisors that the tests start, without their sandbox.
 pub fn check_supervisors(args: &[&str]) -> Report {
+    assert_filters_match(args);
+
     let dir = prepare();
     let mut command = Command::new(env::current_exe().unwrap());
     run(command.args(args), dir.path())
@@ -55,6 +59,14 @@ pub fn command_prefix() -> Vec<OsString> {
     let Some(dir) = log_dir() else { return Vec::new() };
     let preload = format!("LD_PRELOAD={}", dir.join(LIBRARY).display());
     ["env".into(), preload.into()].into_iter().chain(valgrind(&dir)).collect()
+}
+
+/// libtest ignores a name that matches no test.
+fn assert_filters_match(args: &[&str]) {
+    for filter in args.iter().filter(|arg| !arg.starts_with("--")) {
+        let list = Command::new(env::current_exe().unwrap()).args(["--list", "--format=terse", filter]).output();
+        assert!(!list.unwrap().stdout.is_empty(), "no test matches {filter:?}");
+    }
 }
 
 fn log_dir() -> Option<PathBuf> {
