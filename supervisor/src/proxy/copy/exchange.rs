@@ -120,8 +120,8 @@ pub(crate) async fn forward<R: OutboundRequest>(
     }
 
     let is_bodiless = is_head || is_bodiless(head.status());
-    if is_bodiless && declares_body(head.headers()) {
-        // Some servers send the body anyway, and late, so do not share the connection with other clients.
+    if is_head || head.status() == StatusCode::NOT_MODIFIED {
+        // Some servers send a body anyway, and late, so do not share the connection with other clients.
         upstream.pin_to(&quota);
     }
 
@@ -324,12 +324,6 @@ fn validate_response(
     let phrase = || response.reason_phrase();
     let is_echoed = |secret: &Secret| secret.appears_in_headers(response.headers()) || secret.appears_in(phrase());
     if secret.is_some_and(is_echoed) { Err(Reason::CredentialEchoed) } else { Ok(()) }
-}
-
-/// Returns whether the headers declare a body. Some responses, such as those to HEAD, declare one without having it.
-fn declares_body(headers: &impl Headers) -> bool {
-    let length = headers.value_of(header::CONTENT_LENGTH);
-    length.is_some_and(|length| length != b"0") || headers.has(header::TRANSFER_ENCODING)
 }
 
 fn sanitize_response(response: &mut impl ResponseParts, decision_id: Option<HeaderValue>) {

@@ -127,6 +127,36 @@ fn forwards_204_with_length_and_drops_connection() {
 }
 
 #[test]
+fn late_body_reaches_no_other_client() {
+    for (method, status) in [("HEAD", "200 OK"), ("GET", "304 Not Modified")] {
+        let options = NodeOptions { workers: 1, ..NodeOptions::default() };
+        let node = Node::start_with(
+            options.edit_rule("x-to-plain", json!({"http": {"methods": ["GET", "HEAD"], "paths": ["/**"]}})),
+        );
+
+        // The first response has no framing header, and its body arrives only with the connection's next request.
+        let _upstream = Upstream::start(&node.addr(80, 8080), move |mut stream| {
+            let mut next_body = "fresh";
+            while let Ok(request) = read_request(&mut stream) {
+                let mut response = format!("HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\n{next_body}");
+                if request.contains("/first") {
+                    response = format!("HTTP/1.1 {status}\r\n\r\n");
+                    next_body = "stale";
+                }
+                stream.write_all(response.as_bytes()).unwrap();
+            }
+        });
+
+        let mut first = node.connect_proxy(POD_X);
+        first.send(plain_request(method, "/first", ""));
+        assert!(read_head(&mut first).unwrap().contains(status));
+
+        let second = node.connect_proxy(POD_X).round_trip(plain_request("GET", "/second", ""));
+        assert_eq!(second.text(), "fresh", "{method}");
+    }
+}
+
+#[test]
 fn method_override_needs_both_methods() {
     let node = Node::start();
     let upstream = node.plain_upstream();
