@@ -109,7 +109,23 @@ impl Secret {
     }
 
     pub(crate) fn appears_in_headers(&self, headers: &impl Headers) -> bool {
-        headers.fields().any(|(_, value)| self.appears_in(value))
+        headers.fields().any(|(name, value)| self.appears_in_name(name) || self.appears_in(value))
+    }
+
+    /// Like [`Self::appears_in`], but ignores case, which servers and HTTP/2 change in names.
+    fn appears_in_name(&self, name: &[u8]) -> bool {
+        if self.encodings.iter().all(|encoding| encoding.len() > name.len()) {
+            return false;
+        }
+
+        let lowercase = |text: &[u8]| Zeroizing::new(text.to_ascii_lowercase());
+        let encodings: Vec<_> = self.encodings.iter().map(|encoding| lowercase(encoding)).collect();
+        let contains = |text: &[u8]| {
+            let text = lowercase(text);
+            encodings.iter().any(|encoding| memmem::find(&text, encoding).is_some())
+        };
+
+        contains(name) || Unescaped::layers(name).any(|plain| contains(plain.bytes()))
     }
 
     /// Returns whether `text` contains the secret, literally or escaped.

@@ -80,6 +80,21 @@ fn detects_every_encoding() {
 }
 
 #[test]
+fn detects_secret_in_header_name() {
+    let secret = secret_for("Sk-Live-0123456789", &header()).unwrap();
+
+    for (name, is_echo) in [
+        ("Sk-Live-0123456789", true),
+        ("x-unknown-sk-live-0123456789-key", true),
+        ("x-%53k%2DLive-0123456789", true),
+        ("x-a-long-name-without-sk-live-01234", false),
+    ] {
+        let headers = HeaderMap::from_iter([(name.parse().unwrap(), HeaderValue::from_static("1"))]);
+        assert_eq!(secret.appears_in_headers(&headers), is_echo, "{name}");
+    }
+}
+
+#[test]
 fn detects_basic_password() {
     let detects = |value, text| is_detected(value, &CredentialForm::Basic, text);
     for text in [
