@@ -7,6 +7,7 @@ use super::case::{ENVOY, GHOSTUNNEL, HAPROXY, HAPROXY_BARE, NGINX, NOVA, NOVA_RE
 use super::containers::{OVER_BUDGET, WITHIN_BUDGET};
 use super::ingress::{NEW_ID, REPEATED, UNCACHED};
 use super::scale::PROXIES;
+use super::scale::neighbour::{DOWNLOAD, TINY_DOWNLOAD, TINY_UPLOAD};
 use super::table::Metric::{
     self, ConnectionKb, CpuPercent, CpuUs, GrowthRatio, P50Ms, P99Ms, PerSecond, Ratio, ReloadedRssMib, RssMib, TotalUs,
 };
@@ -77,6 +78,8 @@ const HEADLINES: &[Headline] = &[
     Headline::pair("containers, new connection / 2 HAProxies", "pair-connection", 1).plotted(),
     Headline::pair("containers, 1 MiB response / 2 HAProxies", "pair-megabyte", 1),
     Headline::column("call during a burst / the burst (time)", "burst", Ratio).target(AtMost(0.4)),
+    Headline::neighbour("beside tiny chunks down / a download (p50)", TINY_DOWNLOAD),
+    Headline::neighbour("beside tiny chunks up / a download (p50)", TINY_UPLOAD),
     Headline::new("over the audit budget / within it (rate)", "audit-budget", WITHIN_BUDGET)
         .row(OVER_BUDGET)
         .at(1)
@@ -106,6 +109,11 @@ impl Headline {
     /// Compares the CPU time of the whole path between two apps.
     const fn pair(label: &'static str, case: &'static str, clients: u32) -> Self {
         Self::new(label, case, TWO_HAPROXIES).at(clients).metric(TotalUs)
+    }
+
+    /// Compares the latency of a call beside the traffic of `row` with that beside a download.
+    const fn neighbour(label: &'static str, row: &'static str) -> Self {
+        Self::new(label, "neighbour", DOWNLOAD).row(row).metric(P50Ms).target(AtMost(2.0))
     }
 
     /// Shows a ratio that the case has recorded.

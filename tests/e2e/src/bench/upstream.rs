@@ -53,6 +53,9 @@ static RESPONSES: LazyLock<Responses> = LazyLock::new(|| Responses {
     unauthorized: response_head("401 Unauthorized", 0),
 });
 
+/// Part of a response body that takes the most work per byte.
+static TINY_CHUNKS: LazyLock<Vec<u8>> = LazyLock::new(|| b"1;a\r\nx\r\n".repeat(8192));
+
 /// Precomputed responses.
 struct Responses {
     small: Vec<u8>,
@@ -211,12 +214,27 @@ async fn respond<S: AsyncWrite + Unpin>(stream: &mut S, head: &[u8]) -> anyhow::
                 stream.write_all(&RESPONSES.large[RESPONSES.large.len() - LARGE_BODY_LEN..]).await?;
             }
         }
+        _ if head.starts_with(b"GET /endless/tiny ") => write_endless_body(stream, &TINY_CHUNKS).await?,
+        _ if head.starts_with(b"GET /endless/large ") => {
+            let chunk = format!("{LARGE_BODY_LEN:x}\r\n{}\r\n", "x".repeat(LARGE_BODY_LEN));
+            write_endless_body(stream, chunk.as_bytes()).await?;
+        }
         _ if head.starts_with(b"GET /v1/locked ") && !has_bearer_token(head) => {
             stream.write_all(&RESPONSES.unauthorized).await?
         }
         _ => stream.write_all(&RESPONSES.small).await?,
     }
     Ok(stream.flush().await?)
+}
+
+/// Responds with `chunks`, repeated until the connection fails.
+async fn write_endless_body<S: AsyncWrite + Unpin>(stream: &mut S, chunks: &[u8]) -> anyhow::Result<()> {
+    stream.write_all(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n").await?;
+    loop {
+        stream.write_all(chunks).await?;
+        // This thread also serves the calls whose latency is measured.
+        tokio::task::yield_now().await;
+    }
 }
 
 fn has_bearer_token(head: &[u8]) -> bool {

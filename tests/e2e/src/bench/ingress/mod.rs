@@ -49,7 +49,7 @@ pub(super) const SUITE: Suite = Suite {
     ],
 };
 
-const NOVA_HOST_APP: &str = "nova, host app";
+pub(super) const NOVA_HOST_APP: &str = "nova, host app";
 const HTTP_PROXIES: [&str; 4] = [HAPROXY, NGINX, ENVOY, NOVA];
 /// Headers besides the three of every request.
 const EXTRA_HEADERS: usize = 12;
@@ -273,9 +273,10 @@ fn rules(count: u32) -> Value {
     let get = |paths: &[&str]| json!({"methods": ["GET"], "paths": paths});
     let other = |n| rule(&format!("other-{n}"), "service-a", "http", get(&[&format!("/v1/other-{n}/**")]));
     let mut rules: Vec<_> = (1..count).map(other).collect();
-    rules.extend(
-        ["service-a", "service-b", "service-c"].map(|id| rule(id, id, "http", get(&["/v1/orders/**", "/large"]))),
-    );
+    rules.extend(["service-a", "service-b"].map(|id| rule(id, id, "http", get(&["/v1/orders/**", "/large"]))));
+
+    let with_floods = json!({"methods": ["GET", "POST"], "paths": ["/v1/orders/**", "/endless/*", "/sink"]});
+    rules.push(rule("service-c", "service-c", "http", with_floods));
     rules.push(rule("grpc", "service-a", "grpc", json!({"services": ["shop.v1.Orders"], "methods": ["Get"]})));
 
     let tcp_port = json!({"workload": "service-a", "port": "tcp"});

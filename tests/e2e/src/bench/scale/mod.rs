@@ -3,6 +3,7 @@
 //! Parameters grow in equal steps or by equal factors, because the plots space them evenly.
 
 mod endpoints;
+pub(super) mod neighbour;
 
 use super::Args;
 use super::case::{Case, HAPROXY, NGINX, NOVA, Pattern, Row, Suite};
@@ -26,6 +27,7 @@ pub(super) const SUITE: Suite = Suite {
         Case { id: "connections", title: "Cost against busy connections", run: connections },
         Case { id: "rules", title: "Cost against rules", run: rules },
         Case { id: "idle-endpoints", title: "Cost against idle endpoints", run: endpoints::measure },
+        Case { id: "neighbour", title: "Latency beside another workload's bodies", run: neighbour::measure },
     ],
 };
 
