@@ -1,6 +1,5 @@
 //! Per-connection HTTP limits, and the enforcement of bandwidth limits and progress timeouts on bodies.
 
-use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -16,10 +15,7 @@ use tokio::time::Instant;
 use crate::endpoint::Endpoint;
 use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::limits::flow::Flow;
-
-/// Number of frames after which a body lets other connections run. Its sender chooses their size, so bytes would not
-/// measure the work. Their reads and writes take less than Tokio's budget, which leaves some for the opposite direction.
-const MAX_FRAMES_PER_TURN: u32 = 32;
+use crate::limits::turn::Turn;
 
 /// Limits for one HTTP server connection.
 pub struct HttpLimits {
@@ -92,8 +88,7 @@ pub(super) struct PacedBody {
     delay: LazyTimer,
     /// The remainder of the same frame.
     uncharged: Bytes,
-    /// Frames since the source was last pending.
-    turn_frames: u32,
+    turn: Turn,
 }
 
 impl PacedBody {
@@ -125,9 +120,9 @@ impl PacedBody {
                 continue;
             }
 
-            ready!(self.poll_turn(cx));
+            ready!(self.turn.poll_unit(cx));
             let Poll::Ready(frame) = source(cx) else {
-                self.turn_frames = 0;
+                self.turn.end();
                 return self.progress.poll_timeout(self.rules.as_ref(), cx).map(|()| Some(Err(timeout_error())));
             };
 
@@ -147,17 +142,6 @@ impl PacedBody {
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
         }
-    }
-
-    fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.turn_frames < MAX_FRAMES_PER_TURN {
-            self.turn_frames += 1;
-            return Poll::Ready(());
-        }
-
-        // Unlike `wake_by_ref`, this makes Tokio poll for I/O first, so the tasks of other connections can wake.
-        self.turn_frames = 0;
-        pin!(tokio::task::yield_now()).poll(cx)
     }
 
     fn charge_next(&mut self) {
@@ -216,6 +200,7 @@ mod tests {
     use std::future::poll_fn;
 
     use super::*;
+    use crate::limits::turn::MAX_UNITS_PER_TURN;
 
     #[tokio::test]
     async fn ready_body_yields() {
@@ -226,7 +211,7 @@ mod tests {
         let mut turns = 0;
         poll_fn(|cx| {
             turns += 1;
-            while frames < 10 * MAX_FRAMES_PER_TURN {
+            while frames < 10 * MAX_UNITS_PER_TURN {
                 ready!(body.poll(cx, source, || ()));
                 frames += 1;
             }

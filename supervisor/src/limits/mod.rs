@@ -15,5 +15,6 @@ pub(crate) mod links;
 pub(crate) mod memory;
 pub(crate) mod outbound_handshakes;
 pub(crate) mod ping_limiter;
+pub(crate) mod turn;
 
 pub(crate) use self::fair_queue::Source;
