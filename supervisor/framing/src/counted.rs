@@ -100,6 +100,24 @@ impl OpenedStreams {
         self.0.borrow().has_ended(stream)
     }
 
+    /// Starts tracking the request body of `stream`, until [`Self::forget_upload`]. Call it before queuing any data.
+    #[inline]
+    pub fn watch_upload(&self, stream: u32) {
+        self.0.borrow_mut().watch_upload(stream);
+    }
+
+    /// Returns whether the end of a tracked body has yet to be written. h2 reports only that it has been queued.
+    #[inline]
+    pub fn is_upload_unsent(&self, stream: u32) -> bool {
+        self.0.borrow().is_upload_unsent(stream)
+    }
+
+    /// Stops tracking the request body of `stream`.
+    #[inline]
+    pub fn forget_upload(&self, stream: u32) {
+        self.0.borrow_mut().forget_upload(stream);
+    }
+
     /// Discards the end-of-stream state of `stream`.
     #[inline]
     pub fn forget(&self, stream: u32) {

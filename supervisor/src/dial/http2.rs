@@ -34,6 +34,33 @@ pub(super) enum Http2SendError {
     UnexpectedUpgrade,
 }
 
+/// The sending half of a stream. Dropping it cancels whatever h2 has not written yet.
+///
+/// h2 itself resets only a stream that is open. Once the response is complete and the request's end is queued, it would
+/// keep the request until the server opens its window, however long after the exchange that is.
+struct RequestStream {
+    stream: SendStream<Bytes>,
+    streams: OpenedStreams,
+}
+
+impl RequestStream {
+    fn new(stream: SendStream<Bytes>, streams: &OpenedStreams) -> Self {
+        streams.watch_upload(stream.stream_id().as_u32());
+        Self { stream, streams: streams.clone() }
+    }
+}
+
+impl Drop for RequestStream {
+    fn drop(&mut self) {
+        let id = self.stream.stream_id().as_u32();
+        if self.streams.is_upload_unsent(id) {
+            self.stream.send_reset(h2::Reason::CANCEL);
+        }
+
+        self.streams.forget_upload(id);
+    }
+}
+
 /// Sends a request and waits for the response head, passing interim responses to `on_interim`. Dropping the future
 /// resets the stream. Any unsent rest of the request is returned in the response's body.
 pub(super) async fn send_request(
@@ -50,7 +77,7 @@ pub(super) async fn send_request(
         let end_stream = body.is_end_stream();
         let sent = sender.send_request(Request::from_parts(head, ()), end_stream);
         let (response, stream) = sent.map_err(Http2SendError::Failed)?;
-        (response, (!end_stream).then_some((body, stream)))
+        (response, (!end_stream).then(|| (body, RequestStream::new(stream, &streams))))
     };
 
     drop(sender);
@@ -71,15 +98,23 @@ pub(super) async fn send_request(
     });
 
     let (head, stream) = response.await?.into_parts();
+    upload.take_if(|_| !streams.is_upload_unsent(stream.stream_id().as_u32()));
+
     let body = H2ResponseBody::new(stream, &head.headers, upload, streams);
     Ok(Response::from_parts(head, UpstreamBody::Http2(body)))
 }
 
-async fn send_body(body: RequestBody, mut stream: SendStream<Bytes>) {
+/// Sends `body`, and then holds the stream until this future is dropped with its exchange.
+async fn send_body(body: RequestBody, mut request: RequestStream) {
+    send_frames(body, &mut request.stream).await;
+    std::future::pending().await
+}
+
+async fn send_frames(body: RequestBody, stream: &mut SendStream<Bytes>) {
     let mut body = pin!(body);
     let mut sent = 0;
     // An error means that the stream has closed. The response future reports the cause.
-    while let Ok(true) = send_next_frame(body.as_mut(), &mut stream, sent >= EAGER_FRAMES).await {
+    while let Ok(true) = send_next_frame(body.as_mut(), stream, sent >= EAGER_FRAMES).await {
         sent += 1;
     }
 }

@@ -118,6 +118,8 @@ pub struct FrameTracker {
     rejected: VecDeque<(u32, StreamRejection)>,
     /// Streams on which the server has sent END_STREAM.
     ended: BTreeSet<u32>,
+    /// Watched streams whose END_STREAM has not been written to the peer.
+    unsent_ends: BTreeSet<u32>,
     /// Streams on which the peer may still send. Only their frames earn control frame credit.
     open: BTreeSet<u32>,
     activity: PeerActivity,
@@ -144,6 +146,7 @@ impl FrameTracker {
             highest_stream_id: 0,
             rejected: VecDeque::new(),
             ended: BTreeSet::new(),
+            unsent_ends: BTreeSet::new(),
             open: BTreeSet::new(),
             activity: PeerActivity::default(),
             resets_sent: 0,
@@ -219,7 +222,7 @@ impl FrameTracker {
 
     /// Processes bytes sent to the peer, and notes the streams that they reject before delivery as a request.
     pub fn on_sent(&mut self, mut bytes: &[u8]) {
-        while let Some(Frame { kind, stream, code, .. }) = self.sent.next(&mut bytes) {
+        while let Some(Frame { kind, flags, stream, code, .. }) = self.sent.next(&mut bytes) {
             let rejection = match kind {
                 RST_STREAM => Some(StreamRejection::Reset(code)),
                 HEADERS if self.peer == PeerRole::Client => Some(StreamRejection::Responded),
@@ -233,6 +236,9 @@ impl FrameTracker {
             }
             if matches!(kind, DATA | HEADERS) {
                 self.control.refill(CONTROL_PER_PAYLOAD);
+            }
+            if matches!(kind, DATA | HEADERS) && flags & END_STREAM != 0 {
+                self.unsent_ends.remove(&stream);
             }
 
             if kind == RST_STREAM {
@@ -267,6 +273,18 @@ impl FrameTracker {
     /// Returns whether the server has sent END_STREAM on `stream`. h2 loses this information if a reset follows.
     pub(crate) fn has_ended(&self, stream: u32) -> bool {
         self.ended.contains(&stream)
+    }
+
+    pub(crate) fn watch_upload(&mut self, stream: u32) {
+        self.unsent_ends.insert(stream);
+    }
+
+    pub(crate) fn is_upload_unsent(&self, stream: u32) -> bool {
+        self.unsent_ends.contains(&stream)
+    }
+
+    pub(crate) fn forget_upload(&mut self, stream: u32) {
+        self.unsent_ends.remove(&stream);
     }
 
     /// Discards the END_STREAM state of `stream`.

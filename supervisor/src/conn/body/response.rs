@@ -134,6 +134,8 @@ impl ForwardedBody {
     /// would take for a client abort.
     fn drain_end_of_stream(&mut self) {
         let Some(mut inner) = self.inner.take().filter(|inner| !inner.is_end_stream()) else { return };
+        inner.cancel_upload();
+
         let upstream = self.upstream.take();
         tokio::task::spawn_local(async move {
             let read_to_end = async {

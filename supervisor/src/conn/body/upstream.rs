@@ -101,6 +101,16 @@ impl UpstreamBody {
         }
     }
 
+    /// Cancels the unsent rest of an HTTP/2 request, as dropping this body would.
+    pub(super) fn cancel_upload(&mut self) {
+        let Self::Http2(body) = self else { return };
+        body.upload = None;
+
+        if let Some(task) = body.upload_task.take() {
+            task.abort();
+        }
+    }
+
     /// Moves the unsent rest of an HTTP/2 request to a task, so that it continues while the response is not polled.
     pub(crate) fn spawn_upload(&mut self) {
         let Self::Http2(body) = self else { return };

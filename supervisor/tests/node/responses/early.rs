@@ -3,7 +3,10 @@
 use std::io::{Read, Write};
 use std::sync::mpsc;
 
-use nova_testkit::{Node, POD_A, POD_X, TIMEOUT, Upstream, read_head, read_response};
+use nova_testkit::http::h2::{CANCEL, Event, H2Conn};
+use nova_testkit::{Node, NodeOptions, POD_A, POD_X, TIMEOUT, Upstream, read_head, read_response};
+
+use super::support::{proxy_request, start_api_host};
 
 #[test]
 fn uploads_while_response_is_blocked() {
@@ -46,6 +49,35 @@ fn complete_response_ends_upload() {
     client.send("-last");
     assert_eq!(bodies.recv_timeout(TIMEOUT).unwrap(), b"");
     assert_eq!(node.expect_record(&[("kind", "request"), ("close", "done")])["bytes_in"], 5);
+}
+
+#[test]
+fn complete_response_cancels_queued_upload() {
+    const SETTINGS_INITIAL_WINDOW_SIZE: u16 = 4;
+
+    let node = Node::start_with(NodeOptions { workers: 1, ..NodeOptions::default() });
+    let (sender, resets) = mpsc::channel();
+    let _upstream = start_api_host(&node, &["h2"], move |_, tls| {
+        let mut h2 = H2Conn::server(tls).unwrap();
+        h2.settings(&[(SETTINGS_INITIAL_WINDOW_SIZE, 0)]);
+
+        while let Ok(event) = h2.next_event() {
+            match event {
+                Event::Headers { stream, .. } => h2.headers(stream, &[(":status", "200")], true),
+                Event::Reset { code, .. } => sender.send(code).unwrap(),
+                Event::Data { .. } | Event::GoAway { .. } => {}
+            }
+        }
+    });
+
+    // After the first response, the window is known to be closed.
+    let mut link = node.connect_proxy(POD_X);
+    for (method, tail) in [("GET", "\r\n"), ("POST", "Content-Length: 4\r\n\r\nbody")] {
+        let response = proxy_request(&mut link, method, "http://api.test:9443/v1/a", tail);
+        assert_eq!(response.status, 200);
+    }
+
+    assert_eq!(resets.recv_timeout(TIMEOUT), Ok(CANCEL));
 }
 
 #[test]
