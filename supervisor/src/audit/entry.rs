@@ -314,9 +314,13 @@ impl Entry {
         self.event.follows_open = true;
     }
 
-    /// Writes an `open` record for a request that was granted with `verdict` and `reason`. This entry stays a `request`
-    /// record, and only that is counted.
+    /// Writes an `open` record for a request that was granted with `verdict` and `reason`, unless it has one. This entry
+    /// stays a `request` record, and only that is counted.
     pub(super) fn write_in_progress(&mut self, verdict: Verdict, reason: Reason) {
+        if self.event.follows_open {
+            return;
+        }
+
         let now = self.stamp();
 
         let event = AuditEvent::clone(&self.event);

@@ -48,7 +48,7 @@ struct Scope {
 
 struct ActiveExchange {
     record: Rc<RefCell<Record>>,
-    /// Set once the `open` record has been written.
+    /// Set once the exchange has reached [`OPEN_DELAY`].
     registration: Option<RegistrationGuard>,
 }
 
@@ -112,7 +112,7 @@ pub(crate) fn log_slow_exchanges(registry: &Arc<ConnectionRegistry>) {
 
     ACTIVE.with_borrow_mut(|exchanges| {
         for (_, exchange) in exchanges.iter_mut().filter(|(_, exchange)| exchange.registration.is_none()) {
-            // A dial borrows the record. That request has no connection yet.
+            // A dial borrows the record. That request has not been sent, or was logged before its retry.
             let Ok(mut record) = exchange.record.try_borrow_mut() else { continue };
             if now < record.start_time() + OPEN_DELAY {
                 continue;

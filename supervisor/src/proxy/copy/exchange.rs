@@ -280,6 +280,8 @@ async fn send_with_retries<R: OutboundRequest>(
             return Err(reason);
         }
 
+        // The server may have seen the request, and can stall the next dial, during which the tick cannot log it.
+        exchange.record().write_in_progress();
         exchange.record().add_skipped(upstream.addr(), SkipAction::Retried, reason, detail);
         request = retry;
     }

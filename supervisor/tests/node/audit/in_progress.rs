@@ -1,8 +1,14 @@
 //! Requests that last longer than a second.
 
+use std::io::{Read, Write};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use nova_testkit::{
-    Node, NodeOptions, POD_A, TlsClient, assert_fields, assert_matches_audit_schema, read_head, wait_for, wait_until,
+    Node, NodeOptions, POD_A, POD_X, TlsClient, Upstream, assert_fields, assert_matches_audit_schema, read_head,
+    wait_for, wait_until,
 };
+use rustls::{ServerConnection, StreamOwned};
 use serde_json::{Value, json};
 
 use super::decision_log::print_decisions;
@@ -88,4 +94,31 @@ fn open_record_has_verdict_of_audit_mode() {
 
     let open = wait_for("the request is logged", || node.in_progress_records().pop());
     assert_fields(&open, &[("verdict", "would_deny"), ("path", "/admin")]);
+}
+
+#[test]
+fn logs_request_while_its_retry_dials() {
+    let node = Node::start_with(NodeOptions { workers: 1, ..NodeOptions::default() });
+    let config = node.web_tls_config("api.test", &["http/1.1"]);
+
+    // The first connection closes after reading its second request, and the next handshake stalls.
+    let is_first = AtomicBool::new(true);
+    let _upstream = Upstream::start(&node.addr(80, 9443), move |mut tcp| {
+        if !is_first.swap(false, Ordering::SeqCst) {
+            return drop(tcp.read_to_end(&mut Vec::new()));
+        }
+
+        let mut tls = StreamOwned::new(ServerConnection::new(Arc::clone(&config)).unwrap(), tcp);
+        read_head(&mut tls).unwrap();
+        tls.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").unwrap();
+        read_head(&mut tls).unwrap();
+    });
+
+    let get = |path| format!("GET http://api.test:9443{path} HTTP/1.1\r\nHost: api.test:9443\r\n\r\n");
+    let mut link = node.connect_proxy(POD_X);
+    assert_eq!(link.round_trip(get("/v1/first")).status, 204);
+    link.send(get("/v1/second"));
+
+    let is_second = |record: &Value| record["path"] == "/v1/second";
+    wait_until("the request is logged", || node.in_progress_records().iter().any(is_second));
 }
