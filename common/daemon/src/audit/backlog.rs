@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The size that the backlog approaches as more producers fill their shares, in bytes. One alone may use half of it.
-const MAX_BACKLOG: usize = 64 * 1024 * 1024;
+pub(super) const MAX_BACKLOG: usize = 64 * 1024 * 1024;
 /// A share up to this size is never full, in bytes.
 const MIN_SHARE: usize = 1024 * 1024;
 

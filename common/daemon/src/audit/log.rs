@@ -9,7 +9,7 @@ use std::time::Duration;
 use nova_proto::admin::{Problem, ProblemCode};
 use serde::Serialize;
 
-use super::backlog::{BacklogShare, Tally};
+use super::backlog::{BacklogShare, MAX_BACKLOG, Tally};
 use super::health::LogHealth;
 use super::output::{LogFile, count_lines};
 use super::retention::LogLimits;
@@ -105,7 +105,8 @@ impl AuditLog {
 
     /// Returns whether so many records of `share` wait for the disk that its producer must not cause any more.
     pub fn is_backlogged(&self, share: &BacklogShare) -> bool {
-        share.is_full(&self.backlog)
+        // A log that is failing may never drain, so the minimum shares of ever more producers would add up.
+        share.is_full(&self.backlog) || (self.backlog.bytes() > MAX_BACKLOG && !self.health.is_healthy())
     }
 
     /// Notes that a record was not appended. The writer logs the count in a `discarded` record.
@@ -213,12 +214,18 @@ mod tests {
         let busy = BacklogShare::default();
         let mut buffer = RecordBuffer::default();
         let line = [vec![b'a'; (1 << 20) - 1], vec![b'\n']].concat();
-        for _ in 0..70 {
-            log.append(&mut buffer, &busy, true, |out| io::Write::write_all(out, &line));
-        }
+        let mut append = |count| {
+            for _ in 0..count {
+                log.append(&mut buffer, &busy, true, |out| io::Write::write_all(out, &line));
+            }
+            log.flush(&mut buffer)
+        };
 
-        assert_eq!(log.flush(&mut buffer), Some(70));
+        assert_eq!(append(40), Some(40));
         assert!(log.is_backlogged(&busy) && !log.is_backlogged(&BacklogShare::default()));
+
+        assert_eq!(append(30), Some(70));
+        assert!(log.is_backlogged(&BacklogShare::default()));
 
         std::fs::remove_file(&path).unwrap();
         assert_eq!((log.flush(&mut buffer), log.lost(), busy.bytes()), (Some(0), 0, 0));
