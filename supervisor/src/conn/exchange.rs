@@ -15,9 +15,9 @@ use std::time::{Duration, Instant};
 use nova_audit::Reason;
 use slab::Slab;
 
-use super::body::RequestBodyMeter;
 use super::interim::InterimResponses;
 use super::limits::BodyRules;
+use super::meter::RequestBodyMeter;
 use super::registry::{ConnectionInfo, ConnectionRegistry, RegistrationGuard};
 use super::timer::ConnectionTimer;
 use crate::audit::{AuditEvent, Record};

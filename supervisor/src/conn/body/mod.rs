@@ -2,7 +2,6 @@
 
 mod drain;
 mod error;
-mod expect;
 mod replay;
 mod request;
 mod response;
@@ -12,11 +11,12 @@ mod upstream;
 pub(crate) use self::drain::StreamDrain;
 pub(crate) use self::error::{BodyError, is_out_of_memory};
 pub(crate) use self::replay::BodyRecorder;
-pub(crate) use self::request::{BufferBodyError, InboundBody, RequestBody, RequestBodyMeter};
+pub(crate) use self::request::{BufferBodyError, InboundBody, RequestBody};
 pub(crate) use self::response::{ForwardedBody, ResponseBody, ReturnToPool, is_bodiless};
 pub(crate) use self::upload::{DirectUpload, Upload};
 pub(crate) use self::upstream::{H2ResponseBody, UpstreamBody};
 pub(crate) use super::limits::BodyRules;
+pub(crate) use super::meter::RequestBodyMeter;
 
 /// Returns the `content-length` of an HTTP/2 header section, if present.
 fn content_length(headers: &http::HeaderMap) -> Option<u64> {

@@ -1,6 +1,5 @@
 //! Request bodies being forwarded upstream.
 
-use std::cell::{Cell, OnceCell};
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -12,96 +11,21 @@ use bytes::Bytes;
 use http::HeaderMap;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use nova_framing::{MessageLimits, RejectReason, check_trailers, serialized_len};
+use nova_framing::{MessageLimits, check_trailers, serialized_len};
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::Instant;
 
-use super::expect::{ContinueSignal, ContinueWaiter};
 use super::replay::{BodyRecorder, RecordedBody};
 use super::{BodyError, StreamDrain, content_length};
 use crate::cause::log_cause;
 use crate::conn::direct::DirectBody;
+use crate::conn::expect::{ContinueSignal, ContinueWaiter};
 use crate::conn::limits::{BodyRules, PacedBody};
+use crate::conn::meter::RequestBodyMeter;
 use crate::credentials::sigv4::ChunkSigner;
 use crate::protocol::headers::strip_trailers;
 
 /// How long an oversized body is read and discarded. Most clients read no response until they have sent all of it.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Progress of a request body, shared with the task that awaits the response.
-#[derive(Default)]
-pub(crate) struct RequestBodyMeter {
-    bytes: Cell<u64>,
-    done: Cell<bool>,
-    aborted: Cell<bool>,
-    timed_out: Cell<bool>,
-    bad_chunks: Cell<bool>,
-    last_progress: Cell<Option<Instant>>,
-    rejection: Cell<Option<RejectReason>>,
-    continue_signal: OnceCell<ContinueSignal>,
-    /// Whether the exchange has ended.
-    is_closed: Cell<bool>,
-}
-
-impl RequestBodyMeter {
-    /// Records that the final response head has arrived. `rejected` is true if the upstream rejected the request.
-    pub(crate) fn on_response(&self, rejected: bool) {
-        if let Some(signal) = self.continue_signal.get() {
-            signal.on_final_response(rejected);
-        }
-    }
-
-    /// Returns the handle that releases the body, if the client sent `Expect: 100-continue`.
-    pub(crate) fn continue_signal(&self) -> Option<ContinueSignal> {
-        self.continue_signal.get().cloned()
-    }
-
-    /// Makes the body fail instead of yielding more, and returns the final value of [`Self::bytes`].
-    pub(in crate::conn) fn close(&self) -> u64 {
-        self.is_closed.set(true);
-        self.bytes()
-    }
-
-    /// Returns whether the entire body has been forwarded.
-    pub(crate) fn is_done(&self) -> bool {
-        self.done.get()
-    }
-
-    /// Returns the number of payload and trailer bytes forwarded so far.
-    pub(crate) fn bytes(&self) -> u64 {
-        self.bytes.get()
-    }
-
-    /// Returns whether the body ended with an error.
-    pub(crate) fn is_aborted(&self) -> bool {
-        self.aborted.get()
-    }
-
-    /// Returns whether the body was aborted because the client stalled.
-    pub(crate) fn is_timed_out(&self) -> bool {
-        self.timed_out.get()
-    }
-
-    /// Returns whether the body was aborted because its `aws-chunked` framing is invalid.
-    pub(crate) fn has_bad_chunks(&self) -> bool {
-        self.bad_chunks.get()
-    }
-
-    pub(crate) fn touch(&self) {
-        self.last_progress.set(Some(Instant::now()));
-    }
-
-    /// Returns the time at which the request last made progress.
-    pub(crate) fn last_progress(&self) -> Instant {
-        self.last_progress.get().unwrap_or_else(Instant::now)
-    }
-
-    /// Returns the validation error that aborted an HTTP/2 body, if any. For HTTP/1, the validator records the error
-    /// instead.
-    pub(crate) fn rejection(&self) -> Option<RejectReason> {
-        self.rejection.get()
-    }
-}
 
 /// A request body as received from the client.
 pub(crate) enum InboundBody {
