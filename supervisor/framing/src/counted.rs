@@ -14,7 +14,7 @@ use nova_proto::coop;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::closing::LingeringClose;
-use crate::frames::{FloodReason, FrameTracker, PeerActivity, PeerRole, ResetBudget, StreamRejection};
+use crate::frames::{FloodReason, FrameTracker, PeerActivity, PeerRole, StreamBudget, StreamRejection};
 
 /// Handling this many frames takes about as long as a read.
 const FRAMES_PER_BUDGET_UNIT: usize = 8;
@@ -146,10 +146,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
         Self { socket_names: Some(Box::default()), ..self }
     }
 
-    /// Replaces [`ResetBudget::DEFAULT`].
+    /// Scales the frame budgets to a client's streams.
     #[must_use]
-    pub fn with_reset_budget(self, budget: ResetBudget) -> Self {
-        self.frames.borrow_mut().set_reset_budget(budget);
+    pub fn with_stream_budget(self, budget: StreamBudget) -> Self {
+        self.frames.borrow_mut().set_stream_budget(budget);
         self
     }
 

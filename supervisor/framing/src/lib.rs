@@ -54,7 +54,7 @@ pub use diagnostic::RejectionDiagnostic;
 pub use exchange::{ExchangeTracker, ReadState};
 pub use fields::serialized_len;
 pub use fields::{check_request, check_response, check_trailers};
-pub use frames::ResetBudget;
+pub use frames::StreamBudget;
 pub use frames::{FloodReason, FrameTracker, PeerActivity, PeerRole, StreamRejection};
 pub use handle::ValidatorHandle;
 pub use inserts::InsertQueue;

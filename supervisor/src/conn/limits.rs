@@ -17,6 +17,9 @@ use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::limits::flow::Flow;
 use crate::limits::turn::Turn;
 
+/// Clients open up to this many streams before they know the limit, and RFC 9113, section 6.5.2 recommends no less.
+const MIN_STREAM_LIMIT: u32 = 100;
+
 /// Limits for one HTTP server connection.
 pub struct HttpLimits {
     /// Size limit and timeout for request heads.
@@ -25,6 +28,10 @@ pub struct HttpLimits {
     pub response_head: MessageLimits,
     /// How long the connection may stay open without a request.
     pub idle_timeout: Duration,
+    /// How long a response may pause, whether the upstream sends nothing or the client reads nothing.
+    pub response_timeout: Duration,
+    /// Concurrent HTTP/2 streams.
+    pub max_streams: u32,
     pub request_body: BodyRules,
     pub response_body: BodyRules,
 }
@@ -40,6 +47,8 @@ impl HttpLimits {
             request_head: MessageLimits { head_timeout: limits.header_timeout, ws_targets, ..response_head },
             response_head,
             idle_timeout: limits.idle_timeout,
+            response_timeout: limits.response_timeout,
+            max_streams: u32::try_from(limits.max_connections).unwrap_or(u32::MAX).max(MIN_STREAM_LIMIT),
             request_body: BodyRules::for_request(limiter(flow), limits.body_timeout),
             response_body: BodyRules::for_response(limiter(flow.reverse()), limits.response_timeout),
         }

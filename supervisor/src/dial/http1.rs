@@ -24,7 +24,7 @@ use crate::cause::log_cause;
 use crate::conn::body::RequestBody;
 use crate::conn::direct::{DirectConnection, Http1Io};
 use crate::conn::upgraded_stream;
-use crate::endpoint::quota::SharedLease;
+use crate::endpoint::quota::{Lease, SharedLease};
 use crate::limits::memory;
 use crate::net::liveness::SendBacklog;
 use crate::net::stream::{PrefixedStream, Stream};
@@ -62,10 +62,12 @@ struct HyperDriver {
 
 impl Http1Connection {
     /// Starts HTTP/1.1 on a new stream. Responses are subject to `limits`.
-    pub(super) fn new(stream: Stream, limits: MessageLimits, lease: SharedLease) -> Box<Self> {
+    pub(super) fn new(stream: Stream, limits: MessageLimits, lease: Lease) -> Box<Self> {
         let callee = stream.callee().cloned();
         let addr = stream.address().map(|address| address.addr());
-        let io = Box::new(ValidatedIo::client(PrefixedStream::monitored(stream, SendBacklog::default()), limits));
+        let stream = PrefixedStream::monitored(stream, SendBacklog::default(), lease.write_timeout());
+        let io = Box::new(ValidatedIo::client(stream, limits));
+        let lease = SharedLease::new(lease);
         let validator = io.handle();
 
         let buffer_bytes = limits.buffer_bytes();
@@ -197,7 +199,7 @@ async fn run_hyper(
             Some(connection.into_parts()).filter(|parts| parts.io.inner().is_upgraded())
         }
         () = until_distrusted(callee.as_deref()) => None,
-        // On its own, hyper would go on writing a request whose exchange has ended.
+        // On its own, hyper would keep writing a request whose exchange has ended.
         stop = stopped => stop.ok().map(|()| connection.into_parts()),
     }
 }

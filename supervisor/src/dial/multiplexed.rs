@@ -29,7 +29,7 @@ const MAX_STREAMS: usize = 100;
 /// Streams that a connection may cancel before it takes no new ones.
 ///
 /// A connection carries the cancellations of many clients, which a server would take for a Rapid Reset attack. With
-/// [`MAX_STREAMS`] still open, the total stays below the 200 that supervisors and Netty allow at once.
+/// [`MAX_STREAMS`] still open, the total stays below the 200 that Netty allows at once.
 const MAX_RESETS: u32 = 64;
 /// How long, and for how many cancelled streams, h2 ignores late frames instead of answering each with another reset.
 const RESET_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,8 +38,6 @@ const MAX_RESET_STREAMS: usize = 2 * MAX_STREAMS;
 const STREAM_WINDOW: u32 = 256 * 1024;
 /// Connection receive window, sized so that a stalled stream cannot block the others.
 const CONNECTION_WINDOW: u32 = STREAM_WINDOW * MAX_STREAMS as u32;
-/// How long a request waits for a server that advertises a stream limit of zero to raise it.
-pub(super) const ZERO_STREAMS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Per-stream send buffer, in bytes, for a server that is not reading.
 const SEND_BUFFER_SIZE: usize = 64 * 1024;
 /// Maximum header list size accepted by h2. h2 treats a larger one as a protocol error, so this is well above any
@@ -99,7 +97,7 @@ impl Http2Connection {
         let callee = stream.callee().cloned();
         let is_remote = peer.is_some();
         let backlog = SendBacklog::default();
-        let stream = PrefixedStream::monitored(stream, backlog.clone());
+        let stream = PrefixedStream::monitored(stream, backlog.clone(), lease.write_timeout());
         let stream = CountedIo::new(stream, PeerRole::Server).with_guard(lease);
         let streams = stream.opened_streams();
 
@@ -199,21 +197,6 @@ impl Http2Connection {
 
     pub(super) fn streams(&self) -> OpenedStreams {
         self.state.streams.clone()
-    }
-
-    /// Resolves once the server's stream limit is zero and no stream has been opened after `last`, meaning that a
-    /// queued request would wait forever.
-    ///
-    /// Await this after [`ZERO_STREAMS_TIMEOUT`]. A later stream may belong to the queued request, in which case the
-    /// response timeout applies instead.
-    pub(super) async fn wait_until_stalled(&self, last: u32) {
-        while self.last_stream_id() == last {
-            if self.state.advertised_stream_limit() == Some(0) {
-                return;
-            }
-            tokio::time::sleep(ZERO_STREAMS_TIMEOUT).await;
-        }
-        std::future::pending().await
     }
 
     pub(super) fn opened_at(&self) -> Instant {

@@ -13,6 +13,7 @@
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::{AdmissionError, Endpoint};
 use crate::limits::budget::BudgetPool;
@@ -38,7 +39,7 @@ pub(super) struct SpareDescriptor(Arc<Endpoint>);
 
 enum ChargedTo {
     Client(Rc<UpstreamQuota>),
-    Spare(#[allow(dead_code, reason = "held for its Drop")] SpareDescriptor),
+    Spare(SpareDescriptor),
     Budget(Arc<Endpoint>, BudgetPool),
 }
 
@@ -69,6 +70,15 @@ impl UpstreamQuota {
 }
 
 impl Lease {
+    /// Returns how long the connection's peer may accept no data: the `response_timeout` of the endpoint.
+    pub(crate) fn write_timeout(&self) -> Duration {
+        let endpoint = match &self.0 {
+            ChargedTo::Client(quota) => &quota.endpoint,
+            ChargedTo::Spare(SpareDescriptor(endpoint)) | ChargedTo::Budget(endpoint, _) => endpoint,
+        };
+        endpoint.spec().limits.response_timeout
+    }
+
     /// Moves the charge to a spare descriptor or the shared budget, because the connection has become idle.
     ///
     /// # Errors

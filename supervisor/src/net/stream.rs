@@ -226,28 +226,31 @@ impl AsyncWrite for Stream {
     }
 }
 
-/// A [`Stream`] that replays bytes already read from it, and times out stalled writes.
+/// A [`Stream`] that replays bytes already read from it, and can time out stalled writes.
 pub struct PrefixedStream {
     prefix: Bytes,
     inner: Stream,
+    write_timeout: Option<Duration>,
     stall_timer: LazyTimer,
     monitor: Option<Box<PeerMonitor>>,
 }
 
-/// How long a write may make no progress before the peer is considered dead. Matches the `TCP_USER_TIMEOUT` on TCP
-/// sockets.
-const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(300);
-
 impl PrefixedStream {
     /// Creates a stream that yields `prefix` before reading from `inner`.
     pub fn new(prefix: Bytes, inner: Stream) -> Self {
-        Self { prefix, inner, stall_timer: LazyTimer::default(), monitor: None }
+        Self { prefix, inner, write_timeout: None, stall_timer: LazyTimer::default(), monitor: None }
+    }
+
+    /// Makes a write fail once the peer has accepted nothing for `timeout`.
+    #[must_use]
+    pub(crate) fn with_write_timeout(self, timeout: Duration) -> Self {
+        Self { write_timeout: Some(timeout), ..self }
     }
 
     /// Creates a stream that fails within seconds if its TCP peer vanishes, and keeps `backlog` up to date.
-    pub(crate) fn monitored(inner: Stream, backlog: SendBacklog) -> Self {
+    pub(crate) fn monitored(inner: Stream, backlog: SendBacklog, write_timeout: Duration) -> Self {
         let monitor = inner.tcp().map(|tcp| Box::new(PeerMonitor::start(tcp, backlog)));
-        Self { monitor, ..Self::from(inner) }
+        Self { monitor, ..Self::from(inner) }.with_write_timeout(write_timeout)
     }
 
     /// Resolves to an error if the stream is monitored and its peer has vanished.
@@ -265,16 +268,18 @@ impl PrefixedStream {
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the peer has stopped acknowledging")))
     }
 
-    /// Passes a write result through, or fails it if writes have been pending for [`WRITE_STALL_TIMEOUT`].
+    /// Passes a write result through, or fails it if writes have been pending for the write timeout.
     fn check_stall<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if written.is_ready() {
             self.stall_timer.stop();
             return written;
         }
 
-        self.stall_timer.start(WRITE_STALL_TIMEOUT);
-        if self.stall_timer.poll(cx).is_ready() {
-            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        if let Some(timeout) = self.write_timeout {
+            self.stall_timer.start(timeout);
+            if self.stall_timer.poll(cx).is_ready() {
+                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+            }
         }
 
         self.poll_vanished(cx)

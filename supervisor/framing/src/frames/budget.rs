@@ -2,36 +2,44 @@
 
 use std::time::Instant;
 
-/// The RST_STREAM frames that a peer may send on one connection.
+/// The streams that a peer may have open on one connection, and may reset early.
+///
+/// Only a *rapid* reset counts: that of a stream which has just been opened, or is not open at all. A stream that got a
+/// response, or waited for one, earns a further reset instead. Missed deadlines therefore never exhaust the budget.
 #[derive(Debug, Clone, Copy)]
-pub struct ResetBudget {
-    /// Clients cancel in bursts when one deadline expires for many requests.
-    pub burst: u32,
-    pub per_second: u32,
-    /// Streams that may be reset before h2 has delivered them as requests. With short deadlines or a busy thread, many
-    /// requests are read together with their resets.
-    pub undelivered: usize,
+pub struct StreamBudget {
+    /// Concurrent streams. A peer may reset all of them at once.
+    pub max_streams: u32,
+    /// Further rapid resets.
+    pub resets_per_second: u32,
 }
 
-impl ResetBudget {
-    /// For peers that have not been authenticated.
-    pub const DEFAULT: Self = Self { burst: 200, per_second: 50, undelivered: 20 };
-    /// For guests and clients with a certificate. A gRPC client sends all its calls on one connection, and resets each
-    /// that misses its deadline. The rate is no more than it could cause with ordinary requests.
-    pub const AUTHENTICATED: Self = Self { burst: 1000, per_second: 2000, undelivered: 1000 };
+impl StreamBudget {
+    /// For servers, on which a supervisor opens fewer streams than this.
+    pub(super) const DEFAULT: Self = Self { max_streams: 200, resets_per_second: 50 };
+
+    /// Returns the budget of a client. A guest or a client with a certificate may reset as many streams per second as it
+    /// could complete.
+    pub fn for_client(max_streams: u32, is_authenticated: bool) -> Self {
+        let resets_per_second = if is_authenticated { 2000 } else { Self::DEFAULT.resets_per_second };
+        Self { max_streams, resets_per_second }
+    }
 }
 
 #[derive(Debug)]
 pub(super) struct TokenBucket {
     tokens: u32,
-    capacity: u32,
+    /// The most tokens that time alone provides.
+    burst: u32,
+    /// The most tokens, including those from [`Self::credit`].
+    pub(super) capacity: u32,
     per_second: u32,
     pub(super) last_refill: Instant,
 }
 
 impl TokenBucket {
-    pub(super) fn new(capacity: u32, per_second: u32, now: Instant) -> Self {
-        Self { tokens: capacity, capacity, per_second, last_refill: now }
+    pub(super) fn new(burst: u32, per_second: u32, now: Instant) -> Self {
+        Self { tokens: burst, burst, capacity: burst, per_second, last_refill: now }
     }
 
     /// Takes one token if available. Refills lazily, only when the bucket is empty.
@@ -39,7 +47,7 @@ impl TokenBucket {
         if self.tokens == 0 {
             let elapsed = now.saturating_duration_since(self.last_refill);
             let count = elapsed.as_millis() * u128::from(self.per_second) / 1000;
-            self.refill(u32::try_from(count).unwrap_or(u32::MAX));
+            self.tokens = u32::try_from(count).unwrap_or(u32::MAX).min(self.burst);
             if count > 0 {
                 self.last_refill = now;
             }
@@ -51,7 +59,7 @@ impl TokenBucket {
     }
 
     /// Adds tokens, up to the capacity. Always returns `true`.
-    pub(super) fn refill(&mut self, count: u32) -> bool {
+    pub(super) fn credit(&mut self, count: u32) -> bool {
         self.tokens = self.tokens.saturating_add(count).min(self.capacity);
         true
     }

@@ -8,12 +8,12 @@
 
 mod budget;
 
-use std::collections::{BTreeSet, VecDeque};
-use std::time::Instant;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::{Duration, Instant};
 
 use nova_audit::DetailCode;
 
-pub use self::budget::ResetBudget;
+pub use self::budget::StreamBudget;
 use self::budget::TokenBucket;
 
 /// The frame budget that a peer exhausted.
@@ -73,9 +73,10 @@ const PREFACE_LEN: usize = 24;
 const FRAME_HEADER_LEN: usize = 9;
 /// Length of an RST_STREAM frame: the header plus the error code.
 const RST_STREAM_LEN: usize = 13;
-/// Maximum number of undelivered client streams, and of ended server streams, to track. Far above the concurrent stream
-/// limit.
-const MAX_TRACKED_STREAMS: usize = 1024;
+/// A stream that is reset sooner, without a response, counts as a rapid reset. Deadlines are longer than this.
+const MIN_STREAM_AGE: Duration = Duration::from_millis(10);
+/// The least number of streams that each set tracks. A read can hold this many before h2 refuses any.
+const MIN_TRACKED_STREAMS: usize = 1024;
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -95,8 +96,9 @@ const CONTROL_PER_SECOND: u32 = 100;
 /// Control frames credited per payload frame. Each may trigger both stream and connection WINDOW_UPDATEs, and a PING
 /// from clients that estimate bandwidth.
 const CONTROL_PER_PAYLOAD: u32 = 4;
-/// HEADERS frames allowed per response: 16 interim responses, the final one, and trailers. Matches the HTTP/1 limit.
-const HEADERS_PER_REQUEST: u32 = 18;
+/// HEADERS frames that each request earns a server: an interim response, the final one, and trailers. Further ones count
+/// as control frames.
+const HEADERS_PER_REQUEST: u32 = 3;
 
 /// Frame budgets and stream state of one connection.
 #[derive(Debug)]
@@ -108,10 +110,14 @@ pub struct FrameTracker {
     resets: TokenBucket,
     control: TokenBucket,
     headers_budget: u32,
+    /// The size limit of each set of streams.
+    max_tracked: usize,
     /// The stream whose header block is being received.
     pending_headers: Option<PendingHeaders>,
-    /// Client streams with complete headers that have not been delivered as requests, in arrival order.
-    undelivered: VecDeque<u32>,
+    /// Client streams with complete headers that have not been delivered as requests.
+    undelivered: BTreeSet<u32>,
+    /// Client streams without a response, and when each was opened.
+    unanswered: BTreeMap<u32, Instant>,
     /// The highest stream ID opened by the client side.
     highest_stream_id: u32,
     /// Streams that h2 rejected before they became requests.
@@ -138,11 +144,13 @@ impl FrameTracker {
             received: preface(PeerRole::Client),
             sent: preface(PeerRole::Server),
             settings: TokenBucket::new(SETTINGS_BURST, SETTINGS_PER_SECOND, now),
-            resets: TokenBucket::new(ResetBudget::DEFAULT.burst, ResetBudget::DEFAULT.per_second, now),
+            resets: TokenBucket::new(StreamBudget::DEFAULT.max_streams, StreamBudget::DEFAULT.resets_per_second, now),
             control: TokenBucket::new(CONTROL_BURST, CONTROL_PER_SECOND, now),
             headers_budget: 0,
             pending_headers: None,
-            undelivered: VecDeque::new(),
+            max_tracked: MIN_TRACKED_STREAMS,
+            undelivered: BTreeSet::new(),
+            unanswered: BTreeMap::new(),
             highest_stream_id: 0,
             rejected: VecDeque::new(),
             ended: BTreeSet::new(),
@@ -154,9 +162,13 @@ impl FrameTracker {
         }
     }
 
-    /// Replaces the budget for resets from the peer.
-    pub(crate) fn set_reset_budget(&mut self, budget: ResetBudget) {
-        self.resets = TokenBucket::new(budget.burst, budget.per_second, self.resets.last_refill);
+    /// Scales the budgets to the peer's streams.
+    pub(crate) fn set_stream_budget(&mut self, budget: StreamBudget) {
+        self.resets = TokenBucket::new(budget.max_streams, budget.resets_per_second, self.resets.last_refill);
+        self.max_tracked = MIN_TRACKED_STREAMS + budget.max_streams as usize;
+
+        // All stalled streams may resume at once, each with a WINDOW_UPDATE.
+        self.control.capacity = CONTROL_BURST.saturating_add(budget.max_streams.saturating_mul(CONTROL_PER_PAYLOAD));
     }
 
     /// Returns the number of frames received since the previous call.
@@ -173,7 +185,7 @@ impl FrameTracker {
             self.finish_header_block();
 
             match kind {
-                HEADERS if self.peer == PeerRole::Client => self.on_client_headers(stream, flags),
+                HEADERS if self.peer == PeerRole::Client => self.on_client_headers(stream, flags, now),
                 CONTINUATION => self.on_continuation(stream, flags),
                 HEADERS | DATA if flags & END_STREAM != 0 => self.on_end_stream(stream),
                 _ => {}
@@ -186,11 +198,14 @@ impl FrameTracker {
 
             let within_budget = match kind {
                 HEADERS if self.peer == PeerRole::Server => {
-                    self.headers_budget = self.headers_budget.checked_sub(1).ok_or(FloodReason::Headers)?;
+                    if self.headers_budget == 0 && !self.control.try_acquire(now) {
+                        return Err(FloodReason::Headers);
+                    }
+                    self.headers_budget = self.headers_budget.saturating_sub(1);
                     true
                 }
-                HEADERS if is_open => self.control.refill(CONTROL_PER_PAYLOAD),
-                DATA if is_open && (length > 0 || flags & END_STREAM != 0) => self.control.refill(CONTROL_PER_PAYLOAD),
+                HEADERS if is_open => self.control.credit(CONTROL_PER_PAYLOAD),
+                DATA if is_open && (length > 0 || flags & END_STREAM != 0) => self.control.credit(CONTROL_PER_PAYLOAD),
                 // A whole window of data may be in flight when a stream is reset.
                 DATA if length > 0 => true,
                 SETTINGS if flags & ACK == 0 => {
@@ -200,7 +215,7 @@ impl FrameTracker {
                     true
                 }
                 RST_STREAM => {
-                    if !self.resets.try_acquire(now) {
+                    if !self.allows_reset(stream, now) {
                         return Err(FloodReason::Resets);
                     }
                     true
@@ -230,18 +245,23 @@ impl FrameTracker {
             };
 
             if let Some(rejection) = rejection
-                && self.take_undelivered(stream)
+                && self.undelivered.remove(&stream)
             {
                 self.rejected.push_back((stream, rejection));
             }
             if matches!(kind, DATA | HEADERS) {
-                self.control.refill(CONTROL_PER_PAYLOAD);
+                self.control.credit(CONTROL_PER_PAYLOAD);
             }
             if matches!(kind, DATA | HEADERS) && flags & END_STREAM != 0 {
                 self.unsent_ends.remove(&stream);
             }
 
+            if kind == HEADERS && self.unanswered.remove(&stream).is_some() {
+                self.resets.credit(1);
+            }
+
             if kind == RST_STREAM {
+                self.unanswered.remove(&stream);
                 self.open.remove(&stream);
                 self.resets_sent = self.resets_sent.saturating_add(1);
             }
@@ -249,7 +269,7 @@ impl FrameTracker {
             if kind == HEADERS && self.peer == PeerRole::Server {
                 self.activity.owes_reply |= self.track(stream);
                 // Each request earns one reset, since a server may end any stream early.
-                self.resets.refill(1);
+                self.resets.credit(1);
                 self.headers_budget = self.headers_budget.saturating_add(HEADERS_PER_REQUEST);
             }
         }
@@ -292,10 +312,19 @@ impl FrameTracker {
         self.ended.remove(&stream);
     }
 
+    /// Accounts for a reset from the peer, and returns whether it is within the budget.
+    fn allows_reset(&mut self, stream: u32, now: Instant) -> bool {
+        let opened_at = self.unanswered.remove(&stream);
+        let has_waited = opened_at.is_some_and(|opened_at| now.saturating_duration_since(opened_at) >= MIN_STREAM_AGE);
+
+        // The credit covers calls that only look rapid, because a busy thread has read them together with their resets.
+        if has_waited { self.resets.credit(1) } else { self.resets.try_acquire(now) }
+    }
+
     fn on_end_stream(&mut self, stream: u32) {
         if self.peer == PeerRole::Server {
             self.ended.insert(stream);
-            if self.ended.len() > MAX_TRACKED_STREAMS {
+            if self.ended.len() > self.max_tracked {
                 self.ended.pop_first();
             }
         }
@@ -303,7 +332,7 @@ impl FrameTracker {
 
     /// Marks a client stream as delivered. From here on the request has its own audit record.
     pub(crate) fn mark_delivered(&mut self, stream: u32) {
-        self.undelivered.retain(|id| *id != stream);
+        self.undelivered.remove(&stream);
         self.rejected.retain(|(id, _)| *id != stream);
     }
 
@@ -315,20 +344,25 @@ impl FrameTracker {
     /// Pops the next stream that was neither delivered nor rejected. Call this only after the connection has closed,
     /// when no rejection can follow.
     pub fn pop_dropped(&mut self) -> Option<u32> {
-        self.undelivered.pop_front()
+        self.undelivered.pop_first()
     }
 
-    fn on_client_headers(&mut self, stream: u32, flags: u8) {
+    fn on_client_headers(&mut self, stream: u32, flags: u8, now: Instant) {
         // HEADERS on an existing stream are trailers.
-        if self.track(stream) {
-            self.pending_headers = Some(PendingHeaders { stream, is_last: flags & END_HEADERS != 0 });
+        if !self.track(stream) {
+            return;
+        }
+
+        self.pending_headers = Some(PendingHeaders { stream, is_last: flags & END_HEADERS != 0 });
+        if self.unanswered.len() < self.max_tracked {
+            self.unanswered.insert(stream, now);
         }
     }
 
     /// Records the stream of a HEADERS frame from the client, and returns whether it is new.
     fn track(&mut self, stream: u32) -> bool {
         let is_new = stream > self.highest_stream_id;
-        if is_new && self.open.len() < MAX_TRACKED_STREAMS {
+        if is_new && self.open.len() < self.max_tracked {
             self.open.insert(stream);
         }
         self.highest_stream_id = self.highest_stream_id.max(stream);
@@ -344,15 +378,10 @@ impl FrameTracker {
     /// Called at a frame boundary. Queues the pending stream if that frame completed its header block.
     fn finish_header_block(&mut self) {
         let Some(headers) = self.pending_headers.take_if(|headers| headers.is_last) else { return };
-        if self.undelivered.len() == MAX_TRACKED_STREAMS {
-            self.undelivered.pop_front();
+        if self.undelivered.len() == self.max_tracked {
+            self.undelivered.pop_first();
         }
-        self.undelivered.push_back(headers.stream);
-    }
-
-    fn take_undelivered(&mut self, stream: u32) -> bool {
-        let index = self.undelivered.iter().position(|id| *id == stream);
-        index.and_then(|index| self.undelivered.remove(index)).is_some()
+        self.undelivered.insert(headers.stream);
     }
 }
 

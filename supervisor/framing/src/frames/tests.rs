@@ -3,6 +3,7 @@ use std::time::Duration;
 use super::*;
 
 const PING: u8 = 6;
+const WINDOW_UPDATE: u8 = 8;
 
 fn frame(kind: u8, flags: u8, length: u8) -> Vec<u8> {
     let mut bytes = vec![0, 0, length, kind, flags, 0, 0, 0, 1];
@@ -31,7 +32,7 @@ fn enforces_each_budget_exactly() {
     let now = Instant::now();
     let cases = [
         (frame(SETTINGS, 0, 6), SETTINGS_BURST, FloodReason::Settings),
-        (frame(RST_STREAM, 0, 4), ResetBudget::DEFAULT.burst, FloodReason::Resets),
+        (frame(RST_STREAM, 0, 4), StreamBudget::DEFAULT.max_streams, FloodReason::Resets),
         (frame(PING, 0, 8), CONTROL_BURST, FloodReason::Control),
         (frame(PING, ACK, 8), CONTROL_BURST, FloodReason::Control),
         (frame(2, 0, 5), CONTROL_BURST, FloodReason::Control),
@@ -61,14 +62,53 @@ fn limits_resets_of_authenticated_client() {
     let start = Instant::now();
     let reset = frame(RST_STREAM, 0, 4);
     let mut frames = client_tracker(start);
-    frames.set_reset_budget(ResetBudget::AUTHENTICATED);
+    frames.set_stream_budget(StreamBudget::for_client(1000, true));
 
     for millis in 0..10_000 {
         frames.on_received(&reset, start + Duration::from_millis(millis)).unwrap();
     }
 
     let (count, flood) = count_until_flood(&mut frames, &reset, start + Duration::from_secs(10));
-    assert!(count <= 2 * ResetBudget::AUTHENTICATED.burst && flood == FloodReason::Resets, "{count}");
+    assert!(count <= 2000 && flood == FloodReason::Resets, "{count}");
+}
+
+/// Returns a frame of `kind` for each of `count` streams, of which the first is the `first` one of its connection.
+fn for_streams(kind: u8, flags: u8, first: u32, count: u32) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for index in first..first + count {
+        let mut frame = frame(kind, flags, 4);
+        frame[5..FRAME_HEADER_LEN].copy_from_slice(&(2 * index + 1).to_be_bytes());
+        bytes.extend(frame);
+    }
+    bytes
+}
+
+/// Opens and resets all 4,096 streams of a client ten times. Each waits for `age`, and may get a response meanwhile.
+fn reset_in_rounds(age: Duration, is_answered: bool) -> Result<(), FloodReason> {
+    const STREAMS: u32 = 4096;
+    let mut now = Instant::now();
+    let mut frames = client_tracker(now);
+    frames.set_stream_budget(StreamBudget::for_client(STREAMS, false));
+
+    for first in (0..10).map(|round| round * STREAMS) {
+        frames.on_received(&for_streams(HEADERS, END_HEADERS, first, STREAMS), now)?;
+        if is_answered {
+            frames.on_sent(&for_streams(HEADERS, END_HEADERS, first, STREAMS));
+        }
+
+        now += age;
+        frames.on_received(&for_streams(WINDOW_UPDATE, 0, first, STREAMS), now)?;
+        frames.on_received(&for_streams(RST_STREAM, 0, first, STREAMS), now)?;
+    }
+
+    Ok(())
+}
+
+#[test]
+fn counts_only_rapid_resets() {
+    assert_eq!(reset_in_rounds(MIN_STREAM_AGE, false), Ok(()));
+    assert_eq!(reset_in_rounds(Duration::ZERO, true), Ok(()));
+    assert_eq!(reset_in_rounds(MIN_STREAM_AGE / 2, false), Err(FloodReason::Resets));
 }
 
 #[test]
@@ -220,7 +260,7 @@ fn limits_response_headers_per_request() {
     frames.on_sent(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n");
     frames.on_sent(&[frame(SETTINGS, 0, 6), frame(HEADERS, 4, 7), frame(HEADERS, 4, 7)].concat());
     let flood = count_until_flood(&mut frames, &frame(HEADERS, 4, 3), now);
-    assert_eq!(flood, (2 * HEADERS_PER_REQUEST, FloodReason::Headers));
+    assert_eq!(flood, (2 * HEADERS_PER_REQUEST + CONTROL_BURST, FloodReason::Headers));
 }
 
 #[test]

@@ -26,7 +26,7 @@ use super::retry_copy::{ExchangeFailureKind, RetryCopy};
 use crate::cause::causes;
 use crate::conn::ConnectionTimer;
 use crate::conn::body::{RequestBody, RequestBodyMeter, UpstreamBody, is_out_of_memory};
-use crate::endpoint::quota::{Lease, SharedLease, UpstreamQuota};
+use crate::endpoint::quota::{Lease, UpstreamQuota};
 use crate::limits::addresses::Address;
 use crate::limits::dial_queue::Ticket;
 use crate::net::stream::{PrefixedStream, Stream};
@@ -59,7 +59,7 @@ impl HttpUpstream {
         expires_at: Instant,
     ) -> Self {
         let peer = Peer::of(&stream);
-        let connection = Http1Connection::new(stream, limits, SharedLease::new(lease));
+        let connection = Http1Connection::new(stream, limits, lease);
         Self { kind: UpstreamKind::Http1 { connection, ticket }, pinned_to: None, peer, expires_at }
     }
 

@@ -3,15 +3,16 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
-use crate::dial::multiplexed::ZERO_STREAMS_TIMEOUT;
 use crate::dial::{ConnectionRequirements, Pools, Selection, UpstreamProtocol};
 use crate::endpoint::table::tests::endpoint;
 
 const HEADERS: u8 = 1;
 const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
 const NO_MORE_STREAMS: [u8; 15] = [0, 0, 6, 4, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0];
+const ONE_STREAM: [u8; 15] = [0, 0, 6, 4, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 1];
 /// A HEADERS frame with `:status: 200` that ends stream 1.
 const RESPONSE: [u8; 10] = [0, 0, 1, HEADERS, 5, 0, 0, 0, 1, 0x88];
+const SECOND_RESPONSE: [u8; 10] = [0, 0, 1, HEADERS, 5, 0, 0, 0, 3, 0x88];
 
 fn grpc_request() -> Box<Request<RequestBody>> {
     let request = Request::post("/a.b/C").header("host", "a").header("content-type", "application/grpc");
@@ -34,7 +35,7 @@ async fn read_until_headers(app: &mut TcpStream) {
 }
 
 #[tokio::test]
-async fn times_out_early_at_zero_stream_limit() {
+async fn waits_while_stream_limit_is_zero() {
     let local = tokio::task::LocalSet::new();
     let scenario = async {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -69,12 +70,17 @@ async fn times_out_early_at_zero_stream_limit() {
             tokio::task::yield_now().await;
         }
 
-        let started = Instant::now();
-        let sent = send(&mut second, grpc_request(), &Attempt { was_idle: true, ..attempt }).await;
-        assert!(matches!(sent, Err(SendError::Failed(Reason::UpstreamTimeout, None))));
+        let sending = send(&mut second, grpc_request(), &attempt);
+        let resuming = async {
+            tokio::time::pause();
+            tokio::time::sleep(Duration::from_secs(30)).await;
+            tokio::time::resume();
 
-        // The request's own timeout is far longer than this test's.
-        assert!(started.elapsed() >= ZERO_STREAMS_TIMEOUT, "{:?}", started.elapsed());
+            app.write_all(&ONE_STREAM).await.unwrap();
+            read_until_headers(&mut app).await;
+            app.write_all(&SECOND_RESPONSE).await.unwrap();
+        };
+        assert!(tokio::join!(sending, resuming).0.is_ok());
     };
-    local.run_until(tokio::time::timeout(Duration::from_secs(60), scenario)).await.unwrap();
+    local.run_until(tokio::time::timeout(Duration::from_secs(90), scenario)).await.unwrap();
 }

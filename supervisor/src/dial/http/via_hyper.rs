@@ -11,7 +11,7 @@ use crate::cause::log_cause;
 use crate::conn::body::{RequestBody, UpstreamBody, is_out_of_memory};
 use crate::dial::http1::Http1Connection;
 use crate::dial::http2::{Http2SendError, InterimHandler, send_request};
-use crate::dial::multiplexed::{Http2Connection, ZERO_STREAMS_TIMEOUT};
+use crate::dial::multiplexed::Http2Connection;
 use crate::dial::retry_copy::{ExchangeFailureKind, RetryCopy};
 use crate::dial::version;
 use crate::protocol::message::{Headers, Message};
@@ -102,24 +102,9 @@ pub(super) async fn send_http2<R: OutboundRequest>(
     attempt: &Attempt<'_, impl InterimHandler>,
     copy: &mut Option<RetryCopy<R::Head>>,
 ) -> SendResult<R> {
-    let timeout = &attempt.timeout;
     version::to_http2(&mut request, connection.scheme()).map_err(|reason| SendError::Failed(reason, None))?;
-    let last_stream_id = connection.last_stream_id();
-    let mut response = pin!(send_request(connection.sender(), connection.streams(), request, attempt.on_interim));
-
-    // Most responses arrive within this time, which avoids creating the other timers.
-    let response = match tokio::time::timeout(ZERO_STREAMS_TIMEOUT.min(timeout.duration), response.as_mut()).await {
-        Ok(response) => Some(response),
-        Err(_) => tokio::select! {
-            biased;
-            response = timeout.run(response) => response,
-            () = connection.wait_until_stalled(last_stream_id) => {
-                tracing::debug!("upstream allows no concurrent HTTP/2 streams");
-                None
-            }
-        },
-    };
-
+    let response = pin!(send_request(connection.sender(), connection.streams(), request, attempt.on_interim));
+    let response = attempt.timeout.run(response).await;
     if response.is_some() {
         connection.on_response();
     }

@@ -85,6 +85,7 @@ pub(crate) async fn serve(
     stream: PrefixedStream,
     close_watcher: &mut CloseWatcher,
 ) -> ServeOutcome {
+    let stream = stream.with_write_timeout(side.limits().response_timeout);
     let io = Box::new(
         ValidatedIo::server(stream, side.limits().request_head)
             .with_close_delimited_hook(PrefixedStream::set_reset_on_drop)

@@ -19,7 +19,7 @@ use h2::{Reason as ErrorCode, RecvStream};
 use http::{Request, StatusCode};
 use nova_audit::{DetailCode, Reason};
 use nova_framing::{
-    CountedIo, FloodReason, FloodSignal, PeerRole, RejectReason, RejectedStreams, ResetBudget, StreamRejection,
+    CountedIo, FloodReason, FloodSignal, PeerRole, RejectReason, RejectedStreams, StreamBudget, StreamRejection,
 };
 use tokio::task::coop;
 use tokio::time::{Instant, Sleep, sleep, timeout};
@@ -28,19 +28,18 @@ use super::graceful::drain_grace_period;
 use super::unserved::{self, UnservedGuard};
 use super::{CallState, ProxySide, ServeOutcome, sniff, still_allows, stream};
 use crate::cause::log_cause;
+use crate::conn::HttpLimits;
 use crate::conn::body::InboundBody;
 use crate::conn::{CloseWatcher, ConnectionEvent};
 use crate::limits::memory;
 use crate::net::stream::PrefixedStream;
 use crate::sync::WakeFilter;
 
-/// Matches the default of Go's HTTP/2 server. Some clients, such as Java's, fail instead of queueing when they reach
-/// the limit.
-const MAX_CONCURRENT_STREAMS: u32 = 250;
 /// Per-stream receive window, in bytes.
 const STREAM_WINDOW: u32 = 256 * 1024;
-/// Per-connection receive window, in bytes. Bounds the data buffered while the upstream is not reading.
-const CONNECTION_WINDOW: u32 = 1024 * 1024;
+/// Per-connection receive window: the largest (RFC 9113, section 6.9.1), so that stalled streams cannot use it up. The
+/// streams' windows and the memory budget bound the buffered data.
+const CONNECTION_WINDOW: u32 = i32::MAX as u32;
 /// Maximum bytes buffered per stream for a client that is not reading.
 const MAX_SEND_BUFFER: usize = 64 * 1024;
 /// Maximum number of streams reset locally because of client errors.
@@ -76,8 +75,9 @@ pub(super) async fn serve(
     stream: PrefixedStream,
     close_watcher: &mut CloseWatcher,
 ) -> ServeOutcome {
-    let resets = if side.is_authenticated() { ResetBudget::AUTHENTICATED } else { ResetBudget::DEFAULT };
-    let stream = CountedIo::new(stream, PeerRole::Client).with_reset_budget(resets);
+    let budget = StreamBudget::for_client(side.limits().max_streams, side.is_authenticated());
+    let stream = stream.with_write_timeout(side.limits().response_timeout);
+    let stream = CountedIo::new(stream, PeerRole::Client).with_stream_budget(budget);
     let stream = if side.allows_socket_authority() { stream.with_socket_name_rewriting() } else { stream };
     let flood_signal = stream.flood_signal();
     let rejected = stream.rejected_streams();
@@ -85,7 +85,7 @@ pub(super) async fn serve(
     let conn = tokio::select! {
         biased;
         reason = sniff::until_close_required(side, close_watcher) => return ServeOutcome::new(reason),
-        handshake = timeout(PREFACE_TIMEOUT, builder(side, resets).handshake(stream)) => match handshake {
+        handshake = timeout(PREFACE_TIMEOUT, builder(side.limits()).handshake(stream)) => match handshake {
             Ok(Ok(conn)) => conn,
             Ok(Err(error)) => return error_outcome(&error),
             Err(_) => return ServeOutcome::new(Reason::IdleTimeout),
@@ -113,20 +113,20 @@ pub(super) async fn serve(
     outcome
 }
 
-fn builder(side: &impl ProxySide, resets: ResetBudget) -> Builder {
+fn builder(limits: &HttpLimits) -> Builder {
     let mut builder = Builder::new();
     builder
-        .max_concurrent_streams(MAX_CONCURRENT_STREAMS)
+        .max_concurrent_streams(limits.max_streams)
         .initial_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_send_buffer_size(MAX_SEND_BUFFER)
         // h2 would close the connection once a few thousand small messages wait for a slow reader. Their memory is
         // charged to the connection, which applies backpressure instead.
         .data_frame_budget(usize::MAX)
-        .max_header_list_size(u32::try_from(side.limits().request_head.head_bytes).unwrap_or(u32::MAX))
-        .max_pending_accept_reset_streams(resets.undelivered)
+        .max_header_list_size(u32::try_from(limits.request_head.head_bytes).unwrap_or(u32::MAX))
+        .max_pending_accept_reset_streams(limits.max_streams as usize)
         // Late frames for a stream that h2 has forgotten count as client errors.
-        .max_concurrent_reset_streams(resets.burst as usize)
+        .max_concurrent_reset_streams(limits.max_streams as usize)
         .max_local_error_reset_streams(Some(MAX_LOCAL_RESETS));
 
     builder
@@ -174,6 +174,9 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
                     self.conn.graceful_shutdown();
                     *filter = WakeFilter::default();
                 }
+
+                // Thousands of streams can end at once, without any I/O that would make the task yield.
+                ready!(coop::poll_proceed(cx)).made_progress();
             }
 
             // Polled before accepting, so that a steady flow of requests cannot postpone the shutdown.

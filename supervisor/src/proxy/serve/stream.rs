@@ -23,8 +23,6 @@ use crate::protocol::message::Message;
 
 /// Maximum send capacity reserved at a time, in bytes, so that other streams can use the rest of the connection window.
 const MAX_CHUNK_LEN: usize = 16 * 1024;
-/// How long a client may withhold flow-control credit from a pending response before the stream is reset.
-const SEND_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Serves a stream until it completes or is aborted, and returns its ID. Aborting resets the stream.
 pub(super) async fn serve<S: ProxySide>(
@@ -145,7 +143,7 @@ async fn handle_request(
         return Ok(());
     }
 
-    let sent = send_body(body, &mut stream, watcher, SEND_STALL_TIMEOUT).await;
+    let sent = send_body(body, &mut stream, watcher, side.limits().response_timeout).await;
     sent.or_else(|interrupt| interrupt.finish(|code| stream.send_reset(code)))
 }
 

@@ -147,8 +147,8 @@ fn replaces_connection_with_zero_limit() {
 }
 
 #[test]
-fn fails_fast_when_app_allows_no_streams() {
-    let node = Node::start_with(options());
+fn times_out_when_app_allows_no_streams() {
+    let node = Node::start_with(options().with_limits("service-a", serde_json::json!({"response_timeout_ms": 500})));
     node.guest(POD_A).serve(|link, _| {
         let Ok(mut h2) = H2Conn::server(link) else { return };
         h2.settings(&[(3, 0)]);

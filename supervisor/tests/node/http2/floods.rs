@@ -5,12 +5,14 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::time::Duration;
 
 use nova_testkit::http::h2::{
     CANCEL, CONTINUATION, DATA, END_HEADERS, ENHANCE_YOUR_CALM, Event, H2Conn, HEADERS, PING, PREFACE, PRIORITY,
     REFUSED_STREAM, RST_STREAM, SETTINGS, WINDOW_UPDATE, encode_frame, find_field, request_headers,
 };
 use nova_testkit::{Node, NodeOptions, POD_A, TlsClient, assert_fields, hpack_encode, read_request, wait_until};
+use serde_json::json;
 
 use super::support::{self, connect_plaintext, head_with};
 
@@ -106,7 +108,7 @@ fn stops_rapid_reset() {
 
     let block = hpack_encode(&request_headers("GET", "/v1/orders/1"));
     let mut stream = 1;
-    while stream < 20_000 {
+    while stream < 100_000 {
         let mut batch = Vec::new();
         for _ in 0..50 {
             batch.extend(encode_frame(HEADERS, END_HEADERS | 1, stream, &block));
@@ -121,7 +123,9 @@ fn stops_rapid_reset() {
 
     assert_enhance_your_calm(&node, h2, &["h2_flood", "reset_flood"]);
     let decisions = node.audit_matching(|record| record["kind"] == "request").len();
-    assert!(decisions < 1000, "{decisions} decisions");
+
+    // A client may cancel all the streams that it can have open, which are 4096.
+    assert!(decisions < 2 * 4096, "{decisions} decisions");
     assert!(node.guest(POD_A).app.requests().len() < 1000);
 }
 
@@ -139,8 +143,8 @@ fn stops_repeated_resets_of_one_stream() {
 
 #[test]
 #[ignore = "stress: needs a free CPU core"]
-fn stops_resets_of_forwarded_streams() {
-    let node = Node::start_with(options());
+fn survives_resets_of_forwarded_streams() {
+    let node = Node::start_with(options().with_limits("service-a", json!({"max_connections": 256})));
     // The app reads requests but never responds.
     node.guest(POD_A).serve(|mut link, app| {
         if let Ok(request) = read_request(&mut link) {
@@ -150,19 +154,37 @@ fn stops_resets_of_forwarded_streams() {
     });
 
     let mut h2 = connect(&node);
-    // The budget is 200 resets and refills over time. Each round sends its resets in one write, so the outcome does not
-    // depend on speed. The first round is within the budget, and the second, with the maximum number of open streams,
-    // exceeds it.
-    for round in [0..200_u32, 200..450] {
-        let streams = round.clone().map(|n| 1 + 2 * n);
+    for round in 0..20 {
+        let streams = (100 * round..100 * (round + 1)).map(|n| 1 + 2 * n);
         for stream in streams.clone() {
             h2.headers(stream, &request_headers("GET", "/v1/orders/1"), true);
         }
 
-        wait_until("the app receives every request", || node.guest(POD_A).app.requests().len() == round.end as usize);
-        let resets: Vec<u8> =
-            streams.flat_map(|stream| encode_frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes())).collect();
-        h2.try_send_raw(&resets).unwrap();
+        let expected = 100 * (round as usize + 1);
+        wait_until("the app receives every request", || node.guest(POD_A).app.requests().len() == expected);
+        assert_bystander_serves(&node);
+
+        // This is what a client does when its calls miss their deadlines.
+        std::thread::sleep(Duration::from_millis(20));
+        streams.for_each(|stream| h2.reset(stream, CANCEL));
+    }
+
+    assert_eq!(h2.round_trip(9999, "DELETE", "/").status(), 403, "the connection should stay open");
+    node.guest(POD_A).wait_idle();
+}
+
+#[test]
+#[ignore = "stress: needs a free CPU core"]
+fn stops_paced_resets_of_anonymous_client() {
+    let node = Node::start_with(options().with_limits("service-a", json!({"max_connections": 100})));
+    let mut h2 = connect(&node);
+    h2.headers(1, &request_headers("POST", "/v1/orders/1"), false);
+
+    // Each batch is within the burst, and the rate is one that a client with a certificate may have.
+    let resets = encode_frame(RST_STREAM, 0, 1, &CANCEL.to_be_bytes()).repeat(60);
+    for _ in 0..20 {
+        let _ = h2.try_send_raw(&resets);
+        std::thread::sleep(Duration::from_millis(100));
     }
 
     assert_enhance_your_calm(&node, h2, &["reset_flood"]);
@@ -248,8 +270,8 @@ fn limits_header_size_and_count() {
 #[test]
 #[ignore = "stress: needs a free CPU core"]
 fn refuses_stream_over_concurrency_limit() {
-    const MAX_STREAMS: u32 = 250;
-    let node = Node::start_with(options());
+    const MAX_STREAMS: u32 = 300;
+    let node = Node::start_with(options().with_limits("service-a", json!({"max_connections": MAX_STREAMS})));
 
     let (release_tx, release_rx) = std::sync::mpsc::channel::<()>();
     let release_rx = std::sync::Mutex::new(release_rx);

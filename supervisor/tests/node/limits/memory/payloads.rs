@@ -16,11 +16,16 @@ pub(super) fn h2_preamble() -> Vec<u8> {
     [PREFACE, &settings, &encode_frame(WINDOW_UPDATE, 0, 0, &0x7fff_0000_u32.to_be_bytes())].concat()
 }
 
-/// Opens the maximum number of concurrent streams, each with `field_count` 4,000-byte fields and the first `body_len`
+/// Opens 100 streams. See [`many_streams`].
+pub(super) fn streams(method: &str, path: &str, field_count: usize, body_len: usize) -> Vec<u8> {
+    many_streams(100, method, path, field_count, body_len)
+}
+
+/// Opens `count` streams, each with `field_count` 4,000-byte fields and the first `body_len`
 /// bytes of a body.
 ///
 /// The field is sent once and then referenced by a one-byte HPACK index. An absolute `path` produces a proxy request.
-pub(super) fn streams(method: &str, path: &str, field_count: usize, body_len: usize) -> Vec<u8> {
+pub(super) fn many_streams(count: u32, method: &str, path: &str, field_count: usize, body_len: usize) -> Vec<u8> {
     let (scheme, authority, path) = match path.strip_prefix("http://").and_then(|rest| rest.split_once('/')) {
         Some((authority, path)) => ("http", authority, format!("/{path}")),
         None => ("https", "service-a.t.nova", path.to_owned()),
@@ -31,14 +36,14 @@ pub(super) fn streams(method: &str, path: &str, field_count: usize, body_len: us
         (":scheme", scheme),
         (":authority", authority),
         (":path", path.as_str()),
-        ("content-type", "application/grpc"),
+        ("content-type", if path.starts_with("/orders") { "application/grpc" } else { "text/plain" }),
         ("te", "trailers"),
     ];
 
     // HPACK literal with incremental indexing: name `x` and a 4,000-byte value. It gets table index 62.
     let indexed_field = [&[0x40, 1, b'x', 0x7f, 0xa1, 0x1e][..], &[b'y'; 4000]].concat();
     let mut bytes = h2_preamble();
-    for stream in (1..200).step_by(2) {
+    for stream in (1..2 * count).step_by(2) {
         let large_fields = match (field_count, stream) {
             (0, _) => Vec::new(),
             (_, 1) => [indexed_field.clone(), vec![0xbe; field_count - 1]].concat(),
@@ -63,8 +68,14 @@ pub(super) fn unterminated_headers() -> Vec<u8> {
     [h2_preamble(), encode_frame(HEADERS, END_STREAM, 1, &hpack_encode(&head)), continuation.repeat(3)].concat()
 }
 
-/// Request bodies that fill the connection window with DATA frames of one byte each.
+/// Request bodies in DATA frames of one byte each.
 pub(super) fn tiny_frames() -> Vec<u8> {
     let frames: Vec<_> = (1..200).step_by(2).flat_map(|stream| encode_frame(DATA, 0, stream, b"x")).collect();
     [streams("POST", "/silent", 0, 1), frames.repeat(10_000)].concat()
+}
+
+/// Opens all the streams that a connection may have, and sends more on them than the memory budget holds.
+pub(super) fn full_windows(path: &str) -> Vec<u8> {
+    let frames = (1..2 * 4096).step_by(2).flat_map(|stream| encode_frame(DATA, 0, stream, &[b'x'; 16_000]));
+    [many_streams(4096, "POST", path, 0, 1), Vec::from_iter(frames).repeat(4)].concat()
 }
