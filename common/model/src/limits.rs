@@ -52,9 +52,8 @@ settings! {
         // Longer than the 60 s that most clients use, so that the client closes first and no request races with our
         // close.
         idle_timeout: Duration = Duration::from_secs(75), "idle_timeout_ms" in TIMEOUT_RANGE_MS;
-        /// Maximum time that a byte stream may be idle in both directions.
-        // Matches Envoy's default. Database clients keep idle connections open for a long time.
-        stream_idle_timeout: Duration = Duration::from_hours(1), "stream_idle_timeout_ms" in TIMEOUT_RANGE_MS;
+        /// Maximum time that a byte stream may be idle in both directions. `None` means unlimited.
+        stream_idle_timeout: Option<Duration> = None, "stream_idle_timeout_ms" in TIMEOUT_RANGE_MS;
         /// The window over which a request body must average at least one byte per second.
         body_timeout: Duration = Duration::from_mins(1), "body_timeout_ms" in TIMEOUT_RANGE_MS;
         /// Longest wait for response headers after the last byte of the request, and longest pause in a response body.

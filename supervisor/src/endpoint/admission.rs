@@ -16,7 +16,7 @@ use crate::limits::eviction::EvictionHandle;
 use crate::limits::fair_queue::Source;
 use crate::limits::flow::Flow;
 use crate::limits::handshakes::HandshakePermit;
-use crate::limits::links::LinkPermit;
+use crate::limits::links::{LinkPermit, Shortage};
 use crate::sync::lock;
 
 /// Maximum time a connection waits for admission.
@@ -57,6 +57,9 @@ impl Endpoint {
                     return admission;
                 }
 
+                if self.evictable.is_empty() {
+                    self.quiet_streams.evict_for(source);
+                }
                 self.evictable.evict_for(source);
                 if let Ok(Ok(admission)) = timeout(POLL_INTERVAL, &mut granted).await {
                     return admission;
@@ -89,6 +92,11 @@ impl Endpoint {
         self.evictable.register(Source::new(source))
     }
 
+    /// Registers an opaque stream as a candidate for eviction, once the endpoint or its relay is full.
+    pub(crate) fn register_quiet_stream(&self, source: Option<IpAddr>) -> EvictionHandle {
+        self.quiet_streams.register(Source::new(source))
+    }
+
     /// Acquires a permit for a TLS handshake with `source`. The caller must apply a timeout.
     pub async fn acquire_handshake(&self, source: IpAddr) -> HandshakePermit {
         self.handshakes.acquire(source.into(), self.max_handshakes()).await
@@ -107,12 +115,27 @@ impl Endpoint {
 
     /// Reserves a connection to the app on behalf of `source`. The caller must apply a timeout.
     pub(crate) async fn link_to_guest(&self, source: Option<IpAddr>, ticket: Ticket) -> LinkPermit {
+        self.evict_if_relay_is_full(source);
         self.links.acquire_to_guest(Source::new(source), ticket).await
     }
 
     #[must_use]
     pub(crate) fn link_from_guest(&self) -> LinkPermit {
-        self.links.count_from_guest()
+        let link = self.links.count_from_guest();
+
+        // The guest's next connection would wait in the relay, where the supervisor cannot see it.
+        self.evict_if_relay_is_full(None);
+        link
+    }
+
+    /// Evicts a quiet stream if the relay has no room for another connection from `source`, or from the guest.
+    pub(crate) fn evict_if_relay_is_full(&self, source: Option<IpAddr>) {
+        let source = Source::new(source);
+        match self.links.shortage(source) {
+            Some(Shortage::Relay) => self.quiet_streams.evict_for(source),
+            Some(Shortage::Source) => self.quiet_streams.evict_own(source),
+            None => {}
+        }
     }
 
     /// Returns whether capacity is scarce enough that connections in direction `flow` should close after their response

@@ -80,6 +80,8 @@ pub struct Endpoint {
     /// Connections queued for admission.
     pub(super) admission_queue: Mutex<FairQueue<Admission>>,
     pub(super) evictable: Arc<EvictionSet>,
+    /// Opaque streams that have long been silent. Closing one may lose state, so they are evicted last.
+    pub(super) quiet_streams: Arc<EvictionSet>,
     pub(super) handshakes: Arc<HandshakeLimiter>,
     pub(super) interceptions: Arc<HandshakeLimiter>,
     pub(super) links: Arc<LinkLimiter>,
@@ -147,6 +149,7 @@ impl Endpoint {
             share: EndpointShare::new(budget),
             admission_queue: Mutex::default(),
             evictable: Arc::default(),
+            quiet_streams: Arc::default(),
             handshakes: Arc::default(),
             interceptions: Arc::default(),
             links,

@@ -23,6 +23,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::addresses::{AddressSet, EjectionCounts, UpstreamDialError};
 use super::dial_queue::{ConnectionLimit, DialQueue, Holder, Ticket, Waiter};
+use super::eviction::{EvictionHandle, EvictionSet};
 use super::fair_queue::Source;
 use crate::sync::lock;
 
@@ -60,6 +61,8 @@ pub(crate) struct Destination {
     /// The connection limit that the latest dial applied.
     max_open: AtomicUsize,
     queue: Mutex<DialQueue<DestinationPermit>>,
+    /// Opaque streams that have long been silent, and give way to a new connection at the limit.
+    quiet_streams: Arc<EvictionSet>,
 }
 
 #[derive(Clone, Copy)]
@@ -152,6 +155,7 @@ impl Destination {
             open: AtomicUsize::new(0),
             max_open: AtomicUsize::new(usize::MAX),
             queue: Mutex::default(),
+            quiet_streams: Arc::default(),
         }
     }
 
@@ -187,11 +191,17 @@ impl Destination {
             queue.enqueue(Source::GUEST, ticket)
         };
 
+        self.quiet_streams.evict_own(Source::GUEST);
         match granted.await {
             Ok(permit) => permit,
             // Unreachable: the queue only drops senders whose receiver is gone.
             Err(_) => std::future::pending().await,
         }
+    }
+
+    /// Registers an opaque stream to the destination as a candidate for eviction.
+    pub(crate) fn register_quiet_stream(&self) -> EvictionHandle {
+        self.quiet_streams.register(Source::GUEST)
     }
 
     /// Returns whether a dial would have to wait for a connection to close.
@@ -249,6 +259,12 @@ impl Destination {
 
 /// A reservation against the per-destination connection limit, released on drop.
 pub struct DestinationPermit(Option<Arc<Destination>>);
+
+impl DestinationPermit {
+    pub(crate) fn destination(&self) -> Option<&Arc<Destination>> {
+        self.0.as_ref()
+    }
+}
 
 impl Drop for DestinationPermit {
     fn drop(&mut self) {

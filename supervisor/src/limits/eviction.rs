@@ -10,9 +10,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::fair_queue::Source;
 use crate::sync::lock;
@@ -74,6 +75,13 @@ impl EvictionSet {
             activity: ActivityHandle { eviction_set: Arc::clone(self), source, id, state },
             evict_rx: Some(rx),
         }
+    }
+
+    /// Returns whether no connection is idle.
+    pub(crate) fn is_empty(&self) -> bool {
+        let mut inner = lock(&self.inner);
+        inner.park_busy();
+        inner.by_source.is_empty()
     }
 
     /// Evicts one idle connection, if any, to admit a connection from `source`.

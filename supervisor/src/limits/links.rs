@@ -78,13 +78,24 @@ impl State {
     }
 
     fn has_capacity(&self) -> bool {
-        self.to_guest * self.slots < self.limits.to_guest
-            && (self.to_guest + self.from_guest) * self.slots < self.limits.total
+        self.to_guest * self.slots < self.limits.to_guest && !self.is_full()
+    }
+
+    fn is_full(&self) -> bool {
+        (self.to_guest + self.from_guest) * self.slots >= self.limits.total
     }
 
     fn has_capacity_for(&self, source: Source) -> bool {
         self.has_capacity() && self.limits.is_below_source_limit(&self.by_source, self.slots, source)
     }
+}
+
+/// The limit that makes a new connection wait.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Shortage {
+    Relay,
+    /// The share of one source, or of the guest.
+    Source,
 }
 
 /// A reservation for one connection through the relay, released on drop.
@@ -136,6 +147,23 @@ impl LinkLimiter {
 
     pub(crate) fn count_from_guest(self: &Arc<Self>) -> LinkPermit {
         self.add(&mut self.lock(), Flow::FromGuest, Source::GUEST)
+    }
+
+    /// Returns the limit for which another connection from `source` would wait, if any.
+    pub(crate) fn shortage(&self, source: Source) -> Option<Shortage> {
+        let state = self.lock();
+        if source == Source::GUEST {
+            // The relay has the same limit for each direction.
+            if state.from_guest * state.slots >= state.limits.to_guest {
+                return Some(Shortage::Source);
+            }
+            return state.is_full().then_some(Shortage::Relay);
+        }
+
+        if !state.limits.is_below_source_limit(&state.by_source, state.slots, source) {
+            return Some(Shortage::Source);
+        }
+        (!state.has_capacity()).then_some(Shortage::Relay)
     }
 
     /// Returns whether usage is close to the limit.

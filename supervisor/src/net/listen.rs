@@ -74,6 +74,7 @@ mod tests {
         let accepted = Socket::from(listener.accept().unwrap().0);
         assert!(accepted.tcp_nodelay().unwrap() && accepted.keepalive().unwrap());
         assert_eq!(accepted.tcp_keepalive_time().unwrap().as_secs(), 60);
-        assert!(accepted.tcp_user_timeout().unwrap().is_some());
+        assert_eq!(accepted.tcp_keepalive_retries().unwrap(), 16);
+        assert_eq!(accepted.tcp_user_timeout().unwrap(), None);
     }
 }

@@ -17,16 +17,16 @@ use thiserror::Error;
 use tokio::net::{TcpSocket, TcpStream};
 
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Idle time before keepalive probes start. `TCP_USER_TIMEOUT` overrides the probe count, so a dead peer is detected
-/// after [`TCP_USER_TIMEOUT`].
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
+/// Finds the dead peer of an idle connection in five minutes, so tunnels survive a short partition. Pooled HTTP
+/// connections give up sooner; see [`super::liveness`].
+///
+/// Unacknowledged data is left to the kernel's `tcp_retries2`. `TCP_USER_TIMEOUT` would also reset a live peer that has
+/// stopped reading.
+const KEEPALIVE: TcpKeepalive =
+    TcpKeepalive::new().with_time(Duration::from_secs(60)).with_interval(Duration::from_secs(15)).with_retries(16);
 
 /// Delay between attempts while the process is out of file descriptors or memory.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-
-/// How long pending data may go unacknowledged, or wait for a zero window to open, before the peer is considered dead.
-/// Tunnels therefore survive a short partition. Pooled HTTP connections give up sooner; see [`super::liveness`].
-const TCP_USER_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Buffer size for one netlink route message, which is about 100 bytes, or more for a tunnel route.
 const MAX_ROUTE_MESSAGE_LEN: usize = 4096;
@@ -153,11 +153,9 @@ fn encode_route_request(route: RouteMessage) -> Vec<u8> {
     bytes
 }
 
-/// Sets `TCP_NODELAY`, `TCP_USER_TIMEOUT` and keepalive on a data-plane connection, or on a listener, whose connections
-/// inherit them.
+/// Sets `TCP_NODELAY` and keepalive on a data-plane connection, or on a listener, whose connections inherit them.
 pub(crate) fn set_socket_options(socket: &impl AsFd) -> io::Result<()> {
     let socket = socket2::SockRef::from(socket);
     socket.set_tcp_nodelay(true)?;
-    socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
-    socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_IDLE).with_interval(KEEPALIVE_IDLE / 4))
+    socket.set_tcp_keepalive(&KEEPALIVE)
 }

@@ -21,7 +21,7 @@ use super::liveness::{PeerMonitor, SendBacklog};
 use super::outbound::set_socket_options;
 use super::tls_records::RecordReader;
 use crate::limits::addresses::Address;
-use crate::limits::circuit_breaker::DestinationPermit;
+use crate::limits::circuit_breaker::{Destination, DestinationPermit};
 use crate::limits::links::LinkPermit;
 use crate::limits::memory;
 use crate::tls::{Callee, mark_certificate_rejection};
@@ -87,6 +87,15 @@ impl Stream {
         }
     }
 
+    /// Returns the destination against whose limit the connection counts, if this is an egress connection.
+    pub(crate) fn destination(&self) -> Option<&Arc<Destination>> {
+        match self {
+            Self::Dialled(_, permit, _) => permit.destination(),
+            Self::TlsClient(tls, _) => tls.get_ref().0.destination(),
+            _ => None,
+        }
+    }
+
     fn tcp(&self) -> Option<&TcpStream> {
         match self {
             Self::Tcp(tcp) | Self::Dialled(tcp, ..) => Some(tcp),
@@ -102,6 +111,11 @@ impl Stream {
     pub(crate) fn unsent_bytes(&self) -> u32 {
         let tcp = self.tcp().filter(|tcp| tcp.peer_addr().is_ok());
         tcp.map_or(0, |tcp| sys::unacked_bytes(tcp.as_fd()))
+    }
+
+    /// Returns the error that has ended a TCP connection, which reads and writes then no longer report.
+    pub(crate) fn take_error(&self) -> Option<io::Error> {
+        self.tcp()?.take_error().unwrap_or_else(Some)
     }
 
     fn guest_mut(&mut self) -> Option<&mut GuestStream> {
@@ -293,6 +307,11 @@ impl PrefixedStream {
     /// See [`Stream::callee`].
     pub fn callee(&self) -> Option<&Arc<Callee>> {
         self.inner.callee()
+    }
+
+    /// See [`Stream::destination`].
+    pub(crate) fn destination(&self) -> Option<&Arc<Destination>> {
+        self.inner.destination()
     }
 
     /// See [`Stream::alpn`].

@@ -117,7 +117,7 @@ impl UdpFlow {
     fn new(guest: &GuestConnection, socket: PeerSocket) -> Self {
         Self {
             socket,
-            limits: CopyLimits::new(&guest.endpoint, &guest.spec, Flow::FromGuest),
+            limits: CopyLimits::new(&guest.endpoint, &guest.spec, Flow::FromGuest, None),
             last_active: Cell::new(Instant::now()),
             bytes_sent: Cell::new(0),
             bytes_received: Cell::new(0),
@@ -130,7 +130,8 @@ impl UdpFlow {
         let mut close_watcher = CloseWatcher::new(&guest.endpoint, &guest.egress.policy);
         let mut stage = guest.endpoint.watch_stage();
         let is_draining = *stage.borrow() >= EndpointStage::Draining;
-        let idle_timeout = self.limits.idle.min(if is_draining { DRAINING_IDLE_TIMEOUT } else { IDLE_TIMEOUT });
+        let longest = if is_draining { DRAINING_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
+        let idle_timeout = self.limits.idle.timeout.map_or(longest, |timeout| timeout.min(longest));
         let (reader, writer) = tokio::io::split(stream);
 
         // Forwarding comes last, because a busy flow exhausts the cooperative budget of its task.

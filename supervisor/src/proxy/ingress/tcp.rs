@@ -56,7 +56,7 @@ pub(super) async fn proxy(
     let mut record = conn.record.into_sent();
     record.write_open();
     let revoked = until_revoked(&mut close_watcher, &ingress.decider, &permit, &conn.endpoint);
-    let limits = CopyLimits::new(&conn.endpoint, &conn.spec, Flow::ToGuest);
+    let limits = CopyLimits::new(&conn.endpoint, &conn.spec, Flow::ToGuest, Some(peer_addr.ip()));
     let outcome = copy_bidirectional(stream.into(), Stream::Guest(Box::new(guest), link).into(), limits, revoked).await;
     record.add_bytes(outcome.from_caller, outcome.to_caller);
     record.set_close_reason(outcome.close);

@@ -30,9 +30,11 @@ pub(super) async fn proxy_upgraded(
 
     record.write_open();
 
-    // As with other opaque streams, there is no way to tell that the connection is idle.
+    // The connection has no request in flight, but it is not idle. The copy decides when it may be evicted.
     close_watcher.disable_eviction();
-    let limits = CopyLimits::new(side.endpoint(), side.spec(), side.flow());
+    let source = side.client_addr().map(|addr| addr.ip());
+    let limits =
+        CopyLimits::new(side.endpoint(), side.spec(), side.flow(), source).with_destination(upstream.destination());
 
     let callee = upstream.callee().cloned();
     let revoked = async {

@@ -10,9 +10,10 @@
 //! All copies on a thread share one read buffer, which is safe because polls never nest. Only data that the receiver
 //! does not accept immediately is retained, at most one buffer per direction, so an idle tunnel holds no buffer.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -23,13 +24,14 @@ use nova_audit::Reason;
 use nova_framing::deadline::LazyTimer;
 use nova_proto::frame;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::Instant;
 
+use super::idle::{Activity, IdleLimits};
 use super::side::{CopySide, FLUSH_TIMEOUT};
 use super::splice::{self, Pipe};
 use crate::cause::log_cause;
 use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::endpoint::{Endpoint, EndpointSpec};
+use crate::limits::circuit_breaker::Destination;
 use crate::limits::flow::Flow;
 use crate::net::stream::Stream;
 use crate::tls::is_certificate_rejection;
@@ -39,8 +41,8 @@ use crate::tls::is_certificate_rejection;
 const BUFFER_SIZE: usize = 64 * 1024 - frame::HEADER_LEN;
 /// A read of at least this many bytes indicates a bulk transfer.
 const MIN_BULK_LEN: usize = 16 * 1024;
-/// A peer that accepts no pending data for this long is considered dead.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(300);
+/// How often a sender is checked for failure while its receiver accepts nothing, since it is not being read.
+const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_secs(300);
 /// Time for a peer that is still sending to read the final data from a side that has stopped accepting writes. Many
 /// programs stop reading after a failed write, so they must get the data before the reset.
 const LINGER_TIMEOUT: Duration = Duration::from_millis(500);
@@ -55,15 +57,21 @@ pub(crate) struct CopyLimits {
     pub up: BandwidthLimiter,
     /// Limits data from the callee to the caller.
     pub down: BandwidthLimiter,
-    /// How long both directions may be idle.
-    pub idle: Duration,
+    pub idle: IdleLimits,
 }
 
 impl CopyLimits {
-    /// Creates the limits for a stream whose caller sends in the direction `flow`.
-    pub(crate) fn new(endpoint: &Arc<Endpoint>, spec: &EndpointSpec, flow: Flow) -> Self {
+    /// Creates the limits for a stream whose caller sends in the direction `flow`. `source` is the address of a
+    /// caller other than the guest.
+    pub(crate) fn new(endpoint: &Arc<Endpoint>, spec: &EndpointSpec, flow: Flow, source: Option<IpAddr>) -> Self {
         let [up, down] = [flow, flow.reverse()].map(|flow| BandwidthLimiter::new(endpoint, flow));
-        Self { up, down, idle: spec.limits.stream_idle_timeout }
+        Self { up, down, idle: IdleLimits::new(endpoint, spec, source) }
+    }
+
+    /// Lets the connection limit of `destination` evict the stream once it is quiet.
+    pub(crate) fn with_destination(mut self, destination: Option<&Arc<Destination>>) -> Self {
+        self.idle.destination = destination.cloned();
+        self
     }
 }
 
@@ -91,7 +99,7 @@ pub(crate) async fn copy_bidirectional(
         biased;
         reason = cancel => reason,
         result = transfer(&mut up, &mut down, &mut caller, &mut callee) => close_reason(&result),
-        () = activity.until_idle(limits.idle) => Reason::IdleTimeout,
+        reason = limits.idle.until_exceeded(&activity) => reason,
     };
 
     let has_delivered = up.has_delivered(&callee) && down.has_delivered(&caller);
@@ -155,40 +163,6 @@ fn close_reason(result: &io::Result<()>) -> Reason {
     }
 }
 
-/// Tracks the last transfer in either direction.
-struct Activity {
-    last: Cell<Instant>,
-    /// Number of directions delayed by the bandwidth limit. Such delays do not count as idle time.
-    throttled: Cell<u8>,
-}
-
-impl Activity {
-    fn new() -> Self {
-        Self { last: Cell::new(Instant::now()), throttled: Cell::new(0) }
-    }
-
-    fn touch(&self) {
-        self.last.set(Instant::now());
-    }
-
-    /// Resolves after `idle` without a transfer. Transfers only update a timestamp, so the timer is not reset for each
-    /// one.
-    async fn until_idle(&self, idle: Duration) {
-        loop {
-            if self.throttled.get() > 0 {
-                self.touch();
-            }
-
-            let deadline = self.last.get() + idle;
-            if Instant::now() >= deadline {
-                return;
-            }
-
-            tokio::time::sleep_until(deadline).await;
-        }
-    }
-}
-
 /// The state of one direction of a copy.
 struct Transfer<'a> {
     limiter: &'a BandwidthLimiter,
@@ -202,7 +176,7 @@ struct Transfer<'a> {
     delay: LazyTimer,
     is_throttled: bool,
     /// Runs while a write is blocked.
-    write_timer: LazyTimer,
+    blocked_timer: LazyTimer,
     needs_flush: bool,
     read_eof: bool,
     is_done: bool,
@@ -220,7 +194,7 @@ impl<'a> Transfer<'a> {
             should_splice: false,
             delay: LazyTimer::default(),
             is_throttled: false,
-            write_timer: LazyTimer::default(),
+            blocked_timer: LazyTimer::default(),
             needs_flush: false,
             read_eof: false,
             is_done: false,
@@ -240,7 +214,7 @@ impl<'a> Transfer<'a> {
     fn poll(&mut self, cx: &mut Context<'_>, from: &mut CopySide, to: &mut CopySide) -> Poll<io::Result<()>> {
         while !self.is_done {
             ready!(self.poll_throttle(cx));
-            ready!(self.poll_send_with_timeout(cx, from, to))?;
+            ready!(self.poll_deliver(cx, from, to))?;
 
             if self.read_eof {
                 self.is_done = true;
@@ -266,21 +240,15 @@ impl<'a> Transfer<'a> {
         Poll::Ready(())
     }
 
-    /// Writes the pending data and any EOF, or discards them if writes to `to` have failed. Fails if `to` stalls for
-    /// `WRITE_TIMEOUT`.
-    fn poll_send_with_timeout(
-        &mut self,
-        cx: &mut Context<'_>,
-        from: &CopySide,
-        to: &mut CopySide,
-    ) -> Poll<io::Result<()>> {
+    /// Writes the pending data and any EOF, or discards them if writes to `to` have failed. Fails if `from` dies while
+    /// `to` is not reading.
+    fn poll_deliver(&mut self, cx: &mut Context<'_>, from: &CopySide, to: &mut CopySide) -> Poll<io::Result<()>> {
         if to.write_error.is_none() {
             let Poll::Ready(sent) = self.poll_send(cx, from, &mut to.stream) else {
-                self.write_timer.start(WRITE_TIMEOUT);
-                return self.write_timer.poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()));
+                return self.poll_sender_failure(cx, &from.stream).map(Err);
             };
 
-            self.write_timer.stop();
+            self.blocked_timer.stop();
             if let Err(error) = sent {
                 to.on_write_error(&error);
             }
@@ -292,6 +260,19 @@ impl<'a> Transfer<'a> {
         }
 
         Poll::Ready(Ok(()))
+    }
+
+    /// Resolves if the connection to the sender has been reset or has timed out.
+    fn poll_sender_failure(&mut self, cx: &mut Context<'_>, from: &Stream) -> Poll<io::Error> {
+        loop {
+            self.blocked_timer.start(BLOCKED_CHECK_INTERVAL);
+            ready!(self.blocked_timer.poll_finished(cx));
+
+            // After `BrokenPipe`, the sender has closed in order, and all of its data is still here to be delivered.
+            if let Some(error) = from.take_error().filter(|error| error.kind() != io::ErrorKind::BrokenPipe) {
+                return Poll::Ready(error);
+            }
+        }
     }
 
     fn poll_send(&mut self, cx: &mut Context<'_>, from: &CopySide, to: &mut Stream) -> Poll<io::Result<()>> {
@@ -348,7 +329,7 @@ impl<'a> Transfer<'a> {
         let max_len = max_chunk.map_or(buffer.len(), |max_chunk| max_chunk.min(buffer.len()));
         let mut read = ReadBuf::new(&mut buffer[..max_len]);
         ready!(Pin::new(&mut from.stream).poll_read(cx, &mut read))?;
-        self.activity.touch();
+        self.activity.on_read(read.filled().len());
         let bytes = read.filled();
         self.read_eof = bytes.is_empty();
         self.should_splice = bytes.len() >= MIN_BULK_LEN && splice::can_splice(&from.stream, &to.stream);

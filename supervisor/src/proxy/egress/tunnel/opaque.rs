@@ -29,7 +29,8 @@ pub(super) async fn run(
     }
 
     record.write_open();
-    let limits = CopyLimits::new(&guest.endpoint, &guest.spec, Flow::FromGuest);
+    let limits =
+        CopyLimits::new(&guest.endpoint, &guest.spec, Flow::FromGuest, None).with_destination(upstream.destination());
 
     let callee = upstream.callee().cloned();
     let until_terminated = async |close_watcher: &mut CloseWatcher, permit: &Permit| {

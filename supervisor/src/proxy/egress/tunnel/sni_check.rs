@@ -12,7 +12,7 @@ use crate::cause::log_cause;
 use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::net::stream::{PrefixedStream, Stream, write_and_flush};
 use crate::protocol::client_hello::{ExpectedTls, SniError, SniTracker};
-use crate::proxy::copy::{CopyLimits, CopySide};
+use crate::proxy::copy::{Activity, CopyLimits, CopySide};
 use crate::tls::is_certificate_rejection;
 
 /// How long to withhold a likely ClientHello prefix while waiting for the rest, so that the upstream normally sees no
@@ -46,6 +46,20 @@ impl TunnelOpening {
 
     /// Forwards data until the client can send no further ClientHello. Unsent client bytes remain buffered in `caller`.
     pub(super) async fn check(&mut self, expected: ExpectedTls<'_>, limits: &CopyLimits) -> Result<(), OpeningError> {
+        let activity = Activity::new();
+        tokio::select! {
+            biased;
+            result = self.forward(expected, limits, &activity) => result,
+            reason = limits.idle.until_exceeded(&activity) => Err(OpeningError::Closed(reason)),
+        }
+    }
+
+    async fn forward(
+        &mut self,
+        expected: ExpectedTls<'_>,
+        limits: &CopyLimits,
+        activity: &Activity,
+    ) -> Result<(), OpeningError> {
         let mut tracker = SniTracker::new(expected);
         tracker.client_sent(&std::mem::take(&mut self.caller.prefix))?;
         let mut caller_buf = Vec::with_capacity(4096);
@@ -57,7 +71,7 @@ impl TunnelOpening {
             let should_delay = tracker.has_likely_hello_prefix() && !std::mem::take(&mut delay_elapsed);
             let checked = if should_delay { Vec::new() } else { tracker.take_checked() };
             if !checked.is_empty() {
-                match send(&mut self.callee, &checked, &limits.up, limits.idle).await? {
+                match send(&mut self.callee, &checked, &limits.up).await? {
                     // The upstream has stopped reading. The copy loop delivers its remaining output.
                     0 => break,
                     sent => self.from_caller += sent as u64,
@@ -68,25 +82,25 @@ impl TunnelOpening {
             callee_buf.clear();
 
             tokio::select! {
-                read = self.caller.stream.read_buf(&mut caller_buf) => match read? {
+                read = self.caller.stream.read_buf(&mut caller_buf) => match read.inspect(|len| activity.on_read(*len))? {
                     // The copy sees the same EOF again and forwards it.
                     0 => tracker.client_closed()?,
                     read => tracker.client_sent(&caller_buf[..read])?,
                 },
                 read = self.callee.stream.read_buf(&mut callee_buf), if !callee_closed => {
                     let bytes = &callee_buf[..read?];
+                    activity.on_read(bytes.len());
                     tracker.server_sent(bytes);
                     // Checking continues after either side half-closes: the upstream may still be reading.
                     let sent = match bytes {
                         [] if tracker.is_done() => 0,
                         [] => self.caller.stream.shutdown().await.map(|()| 0).or_else(|error| handle_write_error(&mut self.caller, error))?,
-                        bytes => send(&mut self.caller, bytes, &limits.down, limits.idle).await?,
+                        bytes => send(&mut self.caller, bytes, &limits.down).await?,
                     };
                     callee_closed = sent == 0;
                     self.to_caller += sent as u64;
                 },
                 () = sleep(PREFIX_DELAY), if should_delay => delay_elapsed = true,
-                () = sleep(limits.idle) => return Err(OpeningError::Closed(Reason::IdleTimeout)),
             }
         }
 
@@ -111,13 +125,12 @@ impl From<io::Error> for OpeningError {
 
 /// Writes `bytes` subject to the endpoint's bandwidth limit.
 ///
-/// Returns the number written, or 0 if the peer has stopped reading. Fails if the write does not finish within `idle`.
-async fn send(peer: &mut CopySide, bytes: &[u8], limiter: &BandwidthLimiter, idle: Duration) -> io::Result<usize> {
+/// Returns the number written, or 0 if the peer has stopped reading.
+async fn send(peer: &mut CopySide, bytes: &[u8], limiter: &BandwidthLimiter) -> io::Result<usize> {
     if limiter.chunk_size().is_some() {
         tokio::time::sleep(limiter.charge(bytes.len())).await;
     }
-    let sending = write_and_flush(&mut peer.stream, bytes);
-    let sent = tokio::time::timeout(idle, sending).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    let sent = write_and_flush(&mut peer.stream, bytes).await;
     sent.map(|()| bytes.len()).or_else(|error| handle_write_error(peer, error))
 }
 
