@@ -230,11 +230,6 @@ impl ExchangeTracker {
     pub(crate) fn reject_requests(&mut self, reason: RejectReason) {
         self.requests.reject(reason);
     }
-
-    /// Rejects the response direction from outside the validator, for example on a timeout.
-    pub(crate) fn reject_responses(&mut self, reason: RejectReason) {
-        self.responses.reject(reason);
-    }
 }
 
 fn release_or_reject(release: usize, reason: RejectReason) -> Result<usize, RejectReason> {

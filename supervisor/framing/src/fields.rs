@@ -51,7 +51,7 @@ pub fn check_response(headers: &HeaderMap, limits: &MessageLimits) -> Result<(),
     if serialized_len(headers) > limits.head_bytes {
         return Err(RejectReason::HeadTooLarge);
     }
-    if headers.len() > limits.fields {
+    if headers.len() > limits.max_fields(false) {
         return Err(RejectReason::TooManyHeaders);
     }
 
@@ -64,7 +64,7 @@ pub fn check_response(headers: &HeaderMap, limits: &MessageLimits) -> Result<(),
 
 /// Validates request or response trailers, returning the violated rule on failure.
 pub fn check_trailers(trailers: &HeaderMap, is_request: bool, limits: &MessageLimits) -> Result<(), RejectReason> {
-    if trailers.len() > limits.trailer_fields || serialized_len(trailers) > limits.trailer_bytes {
+    if trailers.len() > limits.max_fields(is_request) || serialized_len(trailers) > limits.head_bytes {
         return Err(RejectReason::BadTrailer);
     }
 
@@ -160,7 +160,7 @@ mod tests {
             assert!(trailers(name, "x").is_err(), "{name}");
         }
 
-        assert_eq!(trailers("x", &"y".repeat(8 * 1024)), Err(RejectReason::BadTrailer));
-        assert_eq!(trailers("grpc-status", "0"), Ok(()));
+        assert_eq!(trailers("x", &"y".repeat(64 * 1024)), Err(RejectReason::BadTrailer));
+        assert_eq!(trailers("grpc-message", &"y".repeat(60_000)), Ok(()));
     }
 }

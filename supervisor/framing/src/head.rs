@@ -216,7 +216,7 @@ impl HeadParser {
 
     fn parse_field<'a>(&mut self, line: &'a [u8], limits: &MessageLimits) -> Result<Field<'a>, RejectReason> {
         self.field_count += 1;
-        if self.field_count > limits.fields {
+        if self.field_count > limits.max_fields(self.is_request) {
             return Err(RejectReason::TooManyHeaders);
         }
 

@@ -63,23 +63,22 @@ pub use rejection::{RejectReason, rejection_response};
 pub use tracker::Validator;
 pub use uri::{escape_target, unescape_target};
 
+/// The bytes that each field adds to the size of an HTTP/2 head (RFC 9113, section 6.5.2).
+const FIELD_OVERHEAD: usize = 32;
+
 /// Limits on the HTTP messages that a validator accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct MessageLimits {
-    /// Maximum head size in bytes, from the start line through the terminating empty line.
+    /// Maximum head size in bytes, from the start line through the terminating empty line. It also applies to a trailer
+    /// section, and to all interim (1xx) responses to one request together.
     pub head_bytes: usize,
-    /// Maximum number of header fields. The default matches hyper's.
+    /// Maximum number of fields in the head or the trailers of a request. The default matches hyper's.
     pub fields: usize,
-    /// Maximum trailer section size in bytes. hyper's own limit is 16 KiB.
-    pub trailer_bytes: usize,
-    pub trailer_fields: usize,
-    /// Maximum number of 1xx responses before the final response.
-    pub interim_responses: u8,
     /// Maximum number of pipelined requests awaiting a response.
     pub pipelined: usize,
     /// Whether absolute-form targets may use `ws://`, as WebSocket clients send to a proxy.
     pub ws_targets: bool,
-    /// Timeout from the first to the last byte of a head.
+    /// Timeout from the first to the last byte of a request head.
     pub head_timeout: std::time::Duration,
 }
 
@@ -88,9 +87,6 @@ impl Default for MessageLimits {
         Self {
             head_bytes: 64 * 1024,
             fields: 100,
-            trailer_bytes: 8 * 1024,
-            trailer_fields: 32,
-            interim_responses: 16,
             pipelined: 32,
             ws_targets: false,
             head_timeout: std::time::Duration::from_secs(10),
@@ -106,6 +102,13 @@ impl MessageLimits {
     #[must_use]
     pub(crate) fn for_forwarding(self) -> Self {
         Self { head_bytes: self.head_bytes + 16 * 1024, fields: self.fields + 8, ..self }
+    }
+
+    /// Returns the number of fields that a head or a trailer section may have.
+    ///
+    /// A response may have as many as HTTP/2 would fit into [`Self::head_bytes`].
+    pub fn max_fields(&self, is_request: bool) -> usize {
+        if is_request { self.fields } else { self.fields.max(self.head_bytes / FIELD_OVERHEAD) }
     }
 
     /// Returns hyper's buffer size per direction, enough for the largest head or one copy buffer of body data.

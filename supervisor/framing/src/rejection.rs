@@ -60,7 +60,7 @@ pub enum RejectReason {
     BadChunk,
     /// A forbidden trailer, or too many trailers.
     BadTrailer,
-    /// The number of 1xx responses exceeds the limit.
+    /// The 1xx responses to one request exceed the size limit of a head.
     TooManyInterim,
     /// A 101 response to a request that did not ask for an upgrade.
     UnsolicitedUpgrade,

@@ -50,7 +50,7 @@ pub struct Validator {
     scanned: usize,
     trailer_lines: usize,
     request_kind: Option<RequestKind>,
-    interim_count: u8,
+    interim_bytes: usize,
     /// The replacement produced by the last step, if any.
     replacement: Option<Replacement>,
     has_ambiguous_body: bool,
@@ -81,7 +81,7 @@ impl Validator {
             scanned: 0,
             trailer_lines: 0,
             request_kind: None,
-            interim_count: 0,
+            interim_bytes: 0,
             replacement: None,
             has_ambiguous_body: false,
             index: None,
@@ -113,7 +113,7 @@ impl Validator {
     /// Sets the kind of request that the next response belongs to.
     pub fn expect(&mut self, request_kind: RequestKind) {
         self.request_kind = Some(request_kind);
-        self.interim_count = 0;
+        self.interim_bytes = 0;
         self.head = HeadParser::response(request_kind);
     }
 
@@ -368,8 +368,8 @@ impl Validator {
         self.scanned = 0;
 
         if framing.interim {
-            self.interim_count += 1;
-            if self.interim_count > self.limits.interim_responses {
+            self.interim_bytes += release;
+            if self.interim_bytes > self.limits.head_bytes {
                 return Err(RejectReason::TooManyInterim);
             }
         }
@@ -458,7 +458,7 @@ impl Validator {
     fn scan_trailers(&mut self, input: &[u8]) -> Result<usize, RejectReason> {
         let too_large = |reason| if reason == RejectReason::HeadTooLarge { RejectReason::BadTrailer } else { reason };
         while let Some(line) =
-            next_line(input, self.line_start, &mut self.scanned, self.limits.trailer_bytes).map_err(too_large)?
+            next_line(input, self.line_start, &mut self.scanned, self.limits.head_bytes).map_err(too_large)?
         {
             let offset = std::mem::replace(&mut self.line_start, line.end);
             if line.text.is_empty() {
@@ -472,10 +472,11 @@ impl Validator {
                 return Ok(line.end);
             }
 
-            let field = Field::parse(line.text, self.side == Side::Requests)?;
+            let is_request = self.side == Side::Requests;
+            let field = Field::parse(line.text, is_request)?;
             self.trailer_lines += 1;
 
-            if self.trailer_lines > self.limits.trailer_fields || !field.is_allowed_trailer() {
+            if self.trailer_lines > self.limits.max_fields(is_request) || !field.is_allowed_trailer() {
                 return Err(RejectReason::BadTrailer);
             }
 
@@ -484,7 +485,7 @@ impl Validator {
             }
         }
 
-        if input.len() > self.limits.trailer_bytes { Err(RejectReason::BadTrailer) } else { Ok(0) }
+        if input.len() > self.limits.head_bytes { Err(RejectReason::BadTrailer) } else { Ok(0) }
     }
 }
 

@@ -11,7 +11,7 @@ use http::Response;
 /// Maximum total header size of the interim responses in one exchange. Responses beyond it are dropped: they are
 /// advisory, and would accumulate in memory if the client is not reading.
 const MAX_HEADER_BYTES: usize = 16 * 1024;
-/// Maximum number of interim responses in one exchange. Clients may fail on more, as our own validators do.
+/// Maximum number of interim responses in one exchange. Clients may fail on more.
 const MAX_RESPONSES: usize = 16;
 
 /// The interim responses of the current exchange. Thread-safe because hyper requires its callback to be `Send + Sync`.

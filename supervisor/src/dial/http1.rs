@@ -41,7 +41,7 @@ pub(super) struct Http1Connection {
     pub(super) validator: ValidatorHandle,
     pub(super) lease: SharedLease,
     pub(super) callee: Option<Arc<Callee>>,
-    buffer_bytes: usize,
+    limits: MessageLimits,
     addr: Option<SocketAddr>,
 }
 
@@ -70,8 +70,7 @@ impl Http1Connection {
         let lease = SharedLease::new(lease);
         let validator = io.handle();
 
-        let buffer_bytes = limits.buffer_bytes();
-        let mut connection = Box::new(Self { driver: Driver::Closed, validator, lease, callee, buffer_bytes, addr });
+        let mut connection = Box::new(Self { driver: Driver::Closed, validator, lease, callee, limits, addr });
         connection.start_direct(io);
         connection
     }
@@ -152,7 +151,11 @@ impl Http1Connection {
         // Header names from HTTP/1 keep their case. Our own and those from HTTP/2 get Title-Case, which some servers
         // require.
         let mut builder = http1::Builder::new();
-        builder.max_buf_size(self.buffer_bytes).preserve_header_case(true).title_case_headers(true);
+        builder.preserve_header_case(true).title_case_headers(true);
+
+        // hyper must accept whatever the validator does.
+        let buffer_bytes = self.limits.buffer_bytes();
+        builder.max_buf_size(buffer_bytes).max_header_size(buffer_bytes).max_headers(self.limits.max_fields(false));
 
         let handshake = builder.handshake(TokioIo::new(io)).await;
         let (sender, connection) =

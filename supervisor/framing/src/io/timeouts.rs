@@ -40,9 +40,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ValidatedIo<S> {
         Poll::Pending
     }
 
-    /// Enforces the head timeout while a partial head is buffered.
+    /// Enforces the head timeout while a partial request head is buffered. A server may take its time, as ClickHouse
+    /// does to report progress.
     pub(super) fn poll_head_timeout(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if !self.inbound().has_partial_head(self.read_buf.len()) {
+        if self.role == Role::Client || !self.inbound().has_partial_head(self.read_buf.len()) {
             self.head_timer.stop();
             return Poll::Pending;
         }
@@ -50,10 +51,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ValidatedIo<S> {
         self.head_timer.start(self.limits.head_timeout);
         ready!(self.head_timer.poll(cx));
 
-        match self.role {
-            Role::Server => self.exchange.reject_requests(RejectReason::HeadTimeout),
-            Role::Client => self.exchange.reject_responses(RejectReason::HeadTimeout),
-        }
+        self.exchange.reject_requests(RejectReason::HeadTimeout);
 
         let buffered = std::mem::take(&mut self.read_buf);
         self.record_rejection(RejectReason::HeadTimeout, &buffered);

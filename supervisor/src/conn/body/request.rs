@@ -153,6 +153,8 @@ impl Http2RequestBody {
 
         let trailers = ready!(stream.poll_trailers(cx)).map_err(|error| BodyError::client_aborted(error.reason()))?;
         let Some(trailers) = trailers else { return Poll::Ready(None) };
+
+        // h2 has applied the endpoint's limit of bytes.
         Poll::Ready(Some(match check_trailers(&trailers, true, &MessageLimits::default()) {
             Ok(()) => Ok(Frame::trailers(trailers)),
             Err(rejection) => Err(BodyError::invalid_trailers(rejection)),

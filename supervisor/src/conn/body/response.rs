@@ -34,6 +34,9 @@ pub(crate) trait ReturnToPool: 'static {
     /// Returns the reason why a response was interrupted, either malformed data or a connection failure, and a detail
     /// code if there is one.
     fn failure_reason(&self) -> (Reason, Option<DetailCode>);
+    /// Returns the limits for responses on this connection.
+    fn limits(&self) -> &MessageLimits;
+
     /// Returns the connection to the pool after a successful exchange.
     fn return_to_pool(self: Box<Self>);
 }
@@ -181,7 +184,8 @@ impl ForwardedBody {
             if self.scanner.as_ref().is_some_and(|scanner| scanner.appears_in_headers(trailers)) {
                 return Some(BodyError::CredentialEchoed);
             }
-            check_trailers(trailers, false, &MessageLimits::default()).err().map(BodyError::invalid_trailers)
+            let limits = self.upstream.as_ref().map_or_else(MessageLimits::default, |upstream| *upstream.limits());
+            check_trailers(trailers, false, &limits).err().map(BodyError::invalid_trailers)
         });
         Poll::Ready(error.map_or(frame, Err).transpose())
     }

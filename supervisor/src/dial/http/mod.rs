@@ -343,11 +343,7 @@ impl ExchangeFailureKind {
 
 /// Maps the validator's rejection of a response to an audit reason and detail.
 fn rejection_reason(rejection: RejectReason) -> (Reason, Option<DetailCode>) {
-    let reason = match rejection {
-        RejectReason::HeadTimeout => Reason::UpstreamTimeout,
-        _ => Reason::UpstreamMalformed,
-    };
-    (reason, Some(rejection.detail()))
+    (Reason::UpstreamMalformed, Some(rejection.detail()))
 }
 
 impl ResponseTimeout<'_> {

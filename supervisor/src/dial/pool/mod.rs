@@ -561,6 +561,10 @@ impl ReturnToPool for PooledUpstream {
         self.upstream.failure_reason()
     }
 
+    fn limits(&self) -> &MessageLimits {
+        &self.pool.limits
+    }
+
     fn return_to_pool(self: Box<Self>) {
         self.pool.put(self.upstream);
     }

@@ -173,6 +173,7 @@ impl<S: ProxySide> Http1Server<'_, S> {
             .timer(call.in_flight.timer.clone())
             .header_read_timeout(side.limits().idle_timeout)
             .max_buf_size(side.limits().request_head.buffer_bytes())
+            .max_header_size(side.limits().request_head.buffer_bytes())
             // Some clients treat the case of a name as data, such as the keys of S3 metadata.
             .preserve_header_case(true)
             .keep_alive(!side.accepted_during_drain() && self.graceful_reason.is_none())

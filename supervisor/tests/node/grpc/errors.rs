@@ -106,7 +106,7 @@ fn maps_errors_to_grpc_status() {
 
 #[test]
 fn validates_http2_responses() {
-    let node = Node::start_with(options());
+    let node = Node::start_with(options().with_limits("service-a", serde_json::json!({"max_header_bytes": 8192})));
     let oversized = "y".repeat(9000);
 
     const BAD_HEADS: &[&[(&str, &str)]] = &[

@@ -150,8 +150,8 @@ fn aborts_on_invalid_chunk() {
 fn aborts_on_invalid_trailers() {
     let fixture = Fixture::start();
     let trailers = [
-        format!("X: {}\r\n\r\n", "y".repeat(9000)),
-        format!("{}\r\n", "a: b\r\n".repeat(33)),
+        format!("X: {}\r\n\r\n", "y".repeat(66_000)),
+        format!("{}\r\n", "a: b\r\n".repeat(2049)),
         "Content-Length: 4\r\n\r\n".to_owned(),
         "Transfer-Encoding: chunked\r\n\r\n".to_owned(),
         "Set-Cookie: EVIL\r\n\r\n".to_owned(),

@@ -9,9 +9,9 @@ use super::support::{
 #[test]
 fn validates_request_trailers() {
     let fixture = Fixture::start();
-    let too_many = format!("0\r\n{}\r\n", "a: b\r\n".repeat(33));
+    let too_many = format!("0\r\n{}\r\n", "a: b\r\n".repeat(101));
 
-    let too_long = format!("0\r\nX: {}\r\n\r\n", "y".repeat(8192));
+    let too_long = format!("0\r\nX: {}\r\n\r\n", "y".repeat(65_536));
     let mut bad_trailers = vec![too_many, too_long];
     for name in
         ["Content-Length", "Transfer-Encoding", "Transfer_Encoding", "Host", "Connection", "Trailer", "Authorization"]

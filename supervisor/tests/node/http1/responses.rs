@@ -108,12 +108,12 @@ fn rejects_unsolicited_upgrade() {
 fn limits_interim_responses() {
     let fixture = Fixture::start();
     let final_response = format!("{STATUS_OK}Content-Length: 4\r\n\r\nfine");
-    for count in [1, 2, 16] {
+    for count in [1, 2, 100] {
         let bytes = format!("{}{final_response}", "HTTP/1.1 100 Continue\r\n\r\n".repeat(count));
         check_response(&fixture, &bytes, AllowReuse, Complete(200, "fine"));
     }
 
-    let too_many = format!("{}{final_response}", "HTTP/1.1 100 Continue\r\n\r\n".repeat(17));
+    let too_many = format!("{}{final_response}", "HTTP/1.1 100 Continue\r\n\r\n".repeat(3000));
     check_response(&fixture, &too_many, ExpectNoReuse, BadGateway);
     check_response(&fixture, "HTTP/1.1 103 Early Hints\r\nLink: </x>\r\n\r\n", Repeat, BadGateway);
     let interim_with_body = format!("HTTP/1.1 100 Continue\r\nContent-Length: 4\r\n\r\nEVIL{final_response}");
@@ -160,7 +160,7 @@ fn discards_body_of_head_response() {
 #[test]
 fn rejects_oversized_head() {
     let long_value = "y".repeat(70_000);
-    let many_headers = "a: b\r\n".repeat(101);
+    let many_headers = "a: b\r\n".repeat(2049);
     assert_bad_gateway(&[
         format!("{STATUS_OK}X: {long_value}\r\nContent-Length: 4\r\n\r\nEVIL"),
         format!("{STATUS_OK}{many_headers}Content-Length: 4\r\n\r\nEVIL"),

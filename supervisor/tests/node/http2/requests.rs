@@ -323,7 +323,7 @@ fn forwards_100_continue_and_trailers() {
     }
 
     h2.headers(11, &request_headers("POST", "/v1/orders/1"), false);
-    h2.headers(11, &[("x-giant", &"y".repeat(9000))], true);
+    h2.headers(11, &[("x", "y"); 101], true);
     let response = h2.read_response(11);
     assert!(is_malformed(&response), "{response:?}");
     assert_eq!(node.guest(POD_A).app.requests().len(), 1, "{:?}", node.guest(POD_A).app.requests());

@@ -1,8 +1,11 @@
-//! Enforcement of `max_header_bytes` and the head timeout on HTTP/1.1 and HTTP/2 responses.
+//! Enforcement of `max_header_bytes` and the response timeout on HTTP/1.1 and HTTP/2 responses.
 
+use std::time::Duration;
+
+use nova_framing::MessageLimits;
 use nova_testkit::http::h2::{self, Event, H2Conn};
 use nova_testkit::upstream::tls::{serve_h1, serve_h2};
-use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, assert_fields, read_request};
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, assert_fields, read_request, read_response};
 use serde_json::json;
 
 use super::support::{ALPN_H2_FIRST, proxy_request, start_api_host};
@@ -49,7 +52,7 @@ fn enforces_exact_response_head_limit() {
 
 #[test]
 fn times_out_incomplete_response_head() {
-    let node = Node::start_with(options());
+    let node = Node::start_with(options().with_limits("service-a", json!({"response_timeout_ms": 500})));
     node.guest(POD_A).serve(|mut link, _| {
         let _ = read_request(&mut link);
         link.send("HTTP/1.1 200 OK\r\nX-Slow: ");
@@ -60,7 +63,32 @@ fn times_out_incomplete_response_head() {
     assert_eq!(tls.round_trip("GET /v1/orders/1 HTTP/1.1\r\nHost: a\r\n\r\n").status, 504);
 
     let record = node.expect_record(&[("kind", "request"), ("verdict", "error")]);
-    assert_fields(&record, &[("reason", "upstream_timeout"), ("detail", "head_timeout")]);
+    assert_eq!(record["reason"], "upstream_timeout");
+}
+
+/// As ClickHouse does, which reports its progress in headers.
+#[test]
+fn forwards_slow_head_with_many_fields() {
+    let node = Node::start();
+    node.guest(POD_A).serve(|mut link, _| {
+        while read_request(&mut link).is_ok() {
+            link.send(format!("HTTP/1.1 200 OK\r\n{}", "X-Progress: 1\r\n".repeat(500)));
+            std::thread::sleep(MessageLimits::default().head_timeout + Duration::from_secs(1));
+            link.send("Content-Length: 0\r\n\r\n");
+        }
+    });
+
+    // The request with `TE` goes through hyper, and the other does not.
+    let clients = ["", "TE: trailers\r\n"].map(|fields| {
+        let mut link = node.connect_proxy(POD_X);
+        link.send(format!("GET http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: a\r\n{fields}\r\n"));
+        link
+    });
+
+    for mut link in clients {
+        let response = read_response(&mut link).unwrap();
+        assert_eq!((response.status, response.head.matches("x-progress").count()), (200, 500));
+    }
 }
 
 #[test]

@@ -352,7 +352,7 @@ fn rejects_malformed_h2_responses() {
 
 #[test]
 fn aborts_on_1xx_flood_or_oversized_trailers() {
-    let node = Node::start();
+    let node = Node::start_with(NodeOptions::default().with_limits("x", json!({"max_header_bytes": 8192})));
     let config = node.web_tls_config("api.test", &["h2"]);
     let _host = TlsUpstream::start_h2(&node.addr(80, 9443), config, |connection, h2, stream, _| {
         let headers = |flags, fields: &[(&str, &str)]| encode_frame(HEADERS, flags, stream, &hpack_encode(fields));

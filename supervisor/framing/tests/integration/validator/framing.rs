@@ -74,9 +74,9 @@ fn rejects_forbidden_or_oversized_trailers() {
     for name in ["Content-Length", "Transfer_Encoding", "Host", "Connection", "X-Forwarded-Client-Cert", "Trailer"] {
         assert_body_rejected(CHUNKED_HEAD, &format!("0\r\n{name}: 1\r\n\r\n"), RejectReason::BadTrailer);
     }
-    assert_body_rejected(CHUNKED_HEAD, &format!("0\r\n{}\r\n", "a: b\r\n".repeat(33)), RejectReason::BadTrailer);
-    assert_body_rejected(CHUNKED_HEAD, &format!("0\r\nX: {}\r\n\r\n", "y".repeat(8192)), RejectReason::BadTrailer);
-    assert_body_rejected(CHUNKED_HEAD, &format!("0\r\nX: {}", "y".repeat(8192)), RejectReason::BadTrailer);
+    assert_body_rejected(CHUNKED_HEAD, &format!("0\r\n{}\r\n", "a: b\r\n".repeat(101)), RejectReason::BadTrailer);
+    assert_body_rejected(CHUNKED_HEAD, &format!("0\r\nX: {}\r\n\r\n", "y".repeat(65_536)), RejectReason::BadTrailer);
+    assert_body_rejected(CHUNKED_HEAD, &format!("0\r\nX: {}", "y".repeat(65_536)), RejectReason::BadTrailer);
     assert_accepted(&format!("{CHUNKED_HEAD}0\r\nGrpc-Status: 5\r\nX-Detail-Bin: AAE=\r\n\r\n"), 1);
 }
 

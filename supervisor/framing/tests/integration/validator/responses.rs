@@ -67,10 +67,11 @@ fn rejects_unsolicited_response() {
 fn limits_interim_responses() {
     let interim = "HTTP/1.1 100 Continue\r\n\r\n";
     let final_response = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
-    let input = format!("{}{final_response}", interim.repeat(17));
+    let most = MessageLimits::default().head_bytes / interim.len();
+    let input = format!("{}{final_response}", interim.repeat(most + 1));
     assert_response_rejected(Method::GET, &input, RejectReason::TooManyInterim);
-    let at_limit = format!("{}{final_response}", interim.repeat(16));
-    assert_eq!(feed_responses(Method::GET, at_limit.as_bytes()), (at_limit.clone().into_bytes(), 17, 1, None));
+    let at_limit = format!("{}{final_response}", interim.repeat(most));
+    assert_eq!(feed_responses(Method::GET, at_limit.as_bytes()), (at_limit.clone().into_bytes(), most + 1, 1, None));
 }
 
 #[test]
