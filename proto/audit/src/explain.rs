@@ -281,6 +281,9 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
              in the rule's `spiffe_id`."
         ),
         Reason::UpstreamIdentity => format!("The certificate of {dest_host} is not trusted, or is for another name."),
+        Reason::UpstreamMalformed if detail == Some(DetailCode::NoHttp2) => {
+            format!("The call needs HTTP/2, but the server of {dest_host} does not support it on this port.")
+        }
         Reason::UpstreamMalformed => {
             format!("{dest_host} sent an invalid response. Check whether the port serves HTTP or HTTPS.")
         }

@@ -386,7 +386,9 @@ impl PublicReason {
             Self::UpstreamFailed => {
                 "upstream is unreachable, closed the connection before responding, or failed to authenticate"
             }
-            Self::BadResponse => "upstream response is malformed or exceeds the header limits",
+            Self::BadResponse => {
+                "upstream response is malformed, exceeds the header limits, or is not HTTP/2 for a gRPC call"
+            }
             Self::Withheld => "upstream response was withheld because it echoes data injected by the supervisor",
             Self::UpstreamTimeout => "timed out waiting for the upstream response",
         }

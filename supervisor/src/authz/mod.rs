@@ -49,6 +49,8 @@ pub struct Permit {
     route: Option<Arc<Route>>,
     /// The request's target can be sent only over HTTP/1.1.
     only_http1: bool,
+    /// The request is a gRPC call over HTTP/2.
+    is_grpc_call: bool,
     /// The client asked the proxy for an `https://` URL, or its TLS was intercepted.
     is_https: bool,
     /// The app has started its own TLS in the tunnel since the decision.
@@ -66,6 +68,7 @@ impl Permit {
             credentials,
             route: None,
             only_http1: false,
+            is_grpc_call: false,
             is_https: false,
             has_app_tls: false,
         }
@@ -93,6 +96,15 @@ impl Permit {
     /// Restricts the request to HTTP/1.1, because its target has characters that only the HTTP/1.1 validator can write.
     pub(crate) fn require_http1(self) -> Self {
         Self { only_http1: true, ..self }
+    }
+
+    /// Notes that the request is a gRPC call, which stays on HTTP/2 even to a workload's `http` port.
+    pub(crate) fn for_grpc_call(self) -> Self {
+        Self { is_grpc_call: true, ..self }
+    }
+
+    pub(crate) fn is_grpc_call(&self) -> bool {
+        self.is_grpc_call
     }
 
     /// Notes that the app has started its own TLS in the tunnel, for later re-authorizations.

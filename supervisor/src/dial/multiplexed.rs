@@ -15,6 +15,7 @@ use http::uri::Scheme;
 use nova_audit::Reason;
 use nova_framing::{CountedIo, OpenedStreams, PeerRole};
 
+use super::UpstreamProtocol;
 use super::balance::Peer;
 use super::keepalive::{Keepalive, KeepaliveAction, TICK_INTERVAL};
 use crate::cause::log_cause;
@@ -69,7 +70,7 @@ struct ConnectionState {
     connection: RefCell<Option<ClientConnection>>,
     streams: OpenedStreams,
     active_streams: Cell<usize>,
-    /// Whether a response has arrived, which implies that the server's settings are known.
+    /// Whether the server's settings have arrived, as a response implies.
     settings_known: Cell<bool>,
     /// Whether the server has left a PING unanswered.
     is_unresponsive: Cell<bool>,
@@ -85,9 +86,14 @@ struct ConnectionState {
 pub(super) struct StreamReservation(Rc<ConnectionState>);
 
 impl Http2Connection {
-    /// Performs the HTTP/2 handshake with a peer known to support it. No exchange starts after `expires_at`.
+    /// Performs the HTTP/2 handshake. No exchange starts after `expires_at`.
+    ///
+    /// # Errors
+    /// Returns [`Reason::UpstreamMalformed`] if the probe of [`UpstreamProtocol::ProbedHttp2`] fails. Unlike a failure
+    /// to connect, that does not make callers avoid the app.
     pub(super) async fn handshake(
         stream: Stream,
+        protocol: UpstreamProtocol,
         max_streams: MaxConcurrentStreams,
         lease: Lease,
         expires_at: Instant,
@@ -96,14 +102,16 @@ impl Http2Connection {
         let scheme = if matches!(stream, Stream::TlsClient(..)) { Scheme::HTTPS } else { Scheme::HTTP };
         let callee = stream.callee().cloned();
         let is_remote = peer.is_some();
+        let is_probe = protocol == UpstreamProtocol::ProbedHttp2;
+        let timeout = lease.write_timeout();
         let backlog = SendBacklog::default();
-        let stream = PrefixedStream::monitored(stream, backlog.clone(), lease.write_timeout());
+        let stream = PrefixedStream::monitored(stream, backlog.clone(), timeout);
         let stream = CountedIo::new(stream, PeerRole::Server).with_guard(lease);
         let streams = stream.opened_streams();
 
         let handshake = Builder::new()
             .enable_push(false)
-            .initial_max_send_streams(MAX_STREAMS)
+            .initial_max_send_streams(if is_probe { 0 } else { MAX_STREAMS })
             .initial_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW)
             .max_send_buffer_size(SEND_BUFFER_SIZE)
@@ -116,8 +124,12 @@ impl Http2Connection {
 
         let (sender, mut connection) = handshake.await.map_err(|error| {
             log_cause!(&error, "upstream HTTP/2 handshake failed");
-            Reason::UpstreamClosed
+            if is_probe { Reason::UpstreamMalformed } else { Reason::UpstreamClosed }
         })?;
+
+        if is_probe && !receives_settings(&mut connection, timeout).await {
+            return Err(Reason::UpstreamMalformed);
+        }
 
         // Another connection to a local app would reach the same process, so there is nothing to learn from a PING.
         let pings = connection.ping_pong().filter(|_| is_remote);
@@ -125,7 +137,7 @@ impl Http2Connection {
             connection: RefCell::new(Some(connection)),
             streams,
             active_streams: Cell::new(0),
-            settings_known: Cell::new(false),
+            settings_known: Cell::new(is_probe),
             is_unresponsive: Cell::new(false),
             last_used: Cell::new(Instant::now()),
             opened_at: Instant::now(),
@@ -271,6 +283,20 @@ impl ConnectionState {
         let connection = self.connection.try_borrow().ok()?;
         connection.as_ref().map(|connection| connection.max_concurrent_send_streams().min(MAX_STREAMS))
     }
+}
+
+/// Drives a connection that assumes a stream limit of zero, and returns whether the server's SETTINGS raise it in time.
+async fn receives_settings(connection: &mut ClientConnection, timeout: Duration) -> bool {
+    let received = poll_fn(|cx| match Pin::new(&mut *connection).poll(cx) {
+        Poll::Ready(result) => {
+            let _ = result.inspect_err(|error| log_cause!(error, "the app did not accept HTTP/2"));
+            Poll::Ready(false)
+        }
+        Poll::Pending if connection.max_concurrent_send_streams() > 0 => Poll::Ready(true),
+        Poll::Pending => Poll::Pending,
+    });
+
+    tokio::time::timeout(timeout, received).await.unwrap_or(false)
 }
 
 impl Drop for StreamReservation {

@@ -19,6 +19,9 @@ pub enum UpstreamProtocol {
     Http1,
     /// HTTP/2 only, as required by gRPC.
     Http2,
+    /// HTTP/2 to an app that may not support it. No request is sent before the app's SETTINGS, or an HTTP/1 parser could
+    /// find a request of the client's choice in the frames.
+    ProbedHttp2,
     /// Whichever version ALPN negotiates.
     Negotiated,
 }
@@ -31,6 +34,7 @@ impl UpstreamProtocol {
     pub(crate) fn for_permit(permit: &Permit, version: Version) -> Self {
         let protocol = match permit.target() {
             Some(Workload { protocol: Protocol::Grpc, .. } | External { grpc: true, .. }) => Self::Http2,
+            Some(Workload { protocol: Protocol::Http, .. }) if permit.is_grpc_call() => Self::Http2,
             Some(External { .. } | Cidr { .. }) if permit.originates_tls() => Self::Negotiated,
             Some(External { .. } | Cidr { .. }) if version == Version::HTTP_2 => Self::Http2,
             _ => Self::Http1,
@@ -38,10 +42,14 @@ impl UpstreamProtocol {
         if permit.requires_http1() { Self::Http1 } else { protocol }
     }
 
+    pub(crate) fn is_only_http2(self) -> bool {
+        matches!(self, Self::Http2 | Self::ProbedHttp2)
+    }
+
     fn alpn(self) -> Alpn {
         match self {
             Self::Http1 => &[ALPN_HTTP1],
-            Self::Http2 => &[ALPN_HTTP2],
+            Self::Http2 | Self::ProbedHttp2 => &[ALPN_HTTP2],
             Self::Negotiated => &[ALPN_HTTP2, ALPN_HTTP1],
         }
     }
@@ -53,7 +61,7 @@ impl UpstreamProtocol {
     pub(super) fn is_http2(self, stream: &Stream) -> bool {
         match stream {
             Stream::TlsClient(..) if stream.alpn() != Some(ALPN_NOVA) => stream.alpn() == Some(ALPN_HTTP2),
-            _ => self == Self::Http2,
+            _ => self.is_only_http2(),
         }
     }
 }

@@ -235,6 +235,10 @@ impl Pool {
         &self.limits
     }
 
+    pub(crate) fn protocol(&self) -> UpstreamProtocol {
+        self.protocol
+    }
+
     /// Sets the HTTP/1.1 fallback state for the pool's host, if it is not set yet.
     pub(super) fn set_http1_fallback(&self, http1_fallback: impl FnOnce() -> Http1Fallback) {
         self.http1_fallback.get_or_init(http1_fallback);
@@ -450,7 +454,7 @@ impl Pool {
     fn is_multiplexed(&self) -> bool {
         match self.protocol {
             UpstreamProtocol::Http1 => false,
-            UpstreamProtocol::Http2 => true,
+            UpstreamProtocol::Http2 | UpstreamProtocol::ProbedHttp2 => true,
             UpstreamProtocol::Negotiated => self.negotiated_http2.get(),
         }
     }
@@ -464,8 +468,9 @@ impl Pool {
             return Ok(HttpUpstream::new_http1(stream, self.limits, lease, ticket, expires_at));
         }
 
+        let max_streams = self.max_streams.clone();
         let shared =
-            Http2Connection::handshake(stream, self.max_streams.clone(), lease.into_shared()?, expires_at).await?;
+            Http2Connection::handshake(stream, self.protocol, max_streams, lease.into_shared()?, expires_at).await?;
         let upstream = HttpUpstream::reserve_http2(&shared).ok_or(Reason::UpstreamClosed)?;
         self.shared.borrow_mut().push(SharedConnection { connection: shared, ticket });
         self.activate();

@@ -53,7 +53,7 @@ pub(crate) fn strip_request_headers_except(headers: &mut impl Headers, trusted: 
     headers.unset_if(|name| (is_identity(name) || is_proxy_header(name)) && !is_listed(name, trusted));
 
     // `Expect` is handled per hop, because an app that rejects the body without reading it could parse it as the next
-    // request. Egress sets the header again and sends no body once a response has arrived.
+    // request. It is set again where no body is sent after a rejection.
     headers.unset(header::EXPECT);
     if wants_trailers {
         headers.set(header::TE, &HeaderValue::from_static("trailers"));

@@ -17,7 +17,7 @@ use crate::conn::{Exchange, InterimResponses};
 use crate::credentials::Secret;
 use crate::dial::{
     Attempt, ConnectionRequirements, HttpUpstream, InterimHandler, OpenedUpstream, OutboundRequest, Pool,
-    PooledUpstream, ResponseTimeout, Selection, SendError, SendMarker, UpstreamResponse, send,
+    PooledUpstream, ResponseTimeout, Selection, SendError, SendMarker, UpstreamProtocol, UpstreamResponse, send,
 };
 use crate::endpoint::quota::UpstreamQuota;
 use crate::limits::dial_queue::Ticket;
@@ -298,7 +298,12 @@ async fn dial(
     open: &impl AsyncFn(&Selection, Ticket, &mut Record) -> Result<Stream, Reason>,
 ) -> Result<OpenedUpstream, Reason> {
     let record = &mut *exchange.record();
-    pool.open(requirements, |ticket| open(requirements.selection, ticket, record)).await
+    let opened = pool.open(requirements, |ticket| open(requirements.selection, ticket, record)).await;
+    if pool.protocol() == UpstreamProtocol::ProbedHttp2 && matches!(opened, Err(Reason::UpstreamMalformed)) {
+        record.set_detail(DetailCode::NoHttp2);
+    }
+
+    opened
 }
 
 fn with_detail(record: &mut Record, reason: Reason, detail: Option<DetailCode>) -> Reason {

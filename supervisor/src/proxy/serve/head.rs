@@ -9,7 +9,8 @@ use nova_framing::{MessageLimits, RejectionDiagnostic, escape_target};
 
 use crate::audit::Record;
 use crate::conn::HttpLimits;
-use crate::conn::body::{BodyRules, InboundBody};
+use crate::conn::body::{BodyRules, InboundBody, RequestBody};
+use crate::conn::reply::ErrorFormat;
 use crate::dial::UpstreamProtocol;
 use crate::protocol::headers;
 use crate::protocol::message::{Headers, RequestParts};
@@ -71,6 +72,23 @@ pub(crate) fn body_rules(limits: &HttpLimits, body: &InboundBody, upstream: Upst
     let rules = limits.request_body.clone();
     let is_multiplexed = upstream != UpstreamProtocol::Http1 && matches!(body, InboundBody::Http2(_));
     if is_multiplexed { rules.without_timeout() } else { rules }
+}
+
+/// Returns whether the upstream is to answer the client's `Expect: 100-continue`. An HTTP/2 client is told to continue
+/// at once, and so is one whose upstream uses only HTTP/2.
+pub(crate) fn forwards_expectation(body: &InboundBody, upstream: UpstreamProtocol) -> bool {
+    !upstream.is_only_http2() && matches!(body, InboundBody::Http1(_))
+}
+
+/// Restores `Expect`, and withholds `body` until the upstream has asked for it.
+pub(crate) fn await_continue(head: &mut impl RequestParts, body: &mut RequestBody) {
+    body.wait_for_continue();
+    head.headers_mut().set(header::EXPECT, &HeaderValue::from_static(headers::CONTINUE));
+}
+
+/// Returns whether the request is a gRPC call over HTTP/2, which a server can tell apart from others on the same port.
+pub(crate) fn is_grpc_call(head: &impl RequestParts) -> bool {
+    head.version() == Version::HTTP_2 && ErrorFormat::from_headers(head.headers()) == ErrorFormat::Grpc
 }
 
 /// Returns whether the request is a WebSocket handshake (RFC 6455, section 4.1).

@@ -4,4 +4,5 @@ mod bursts;
 mod calls;
 mod connections;
 mod errors;
+mod http_port;
 pub(crate) mod support;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use nova_testkit::{POD_A, read_head, read_request, wait_until};
+use nova_testkit::{POD_A, header, read_head, read_request, wait_until};
 
 use super::support::{
     CHUNKED_HEAD, ExpectedRequest, Fixture, HOST, ORDER_REQUEST, POST_HEAD, SMUGGLED, get, get_order, post,
@@ -208,21 +208,30 @@ fn unread_body_is_not_smuggled() {
     let fixture = Fixture::start();
     fixture.node.guest(POD_A).serve(|mut link, app| {
         while let Ok(head) = read_head(&mut link) {
-            // This app assumes that no body follows a rejected expectation.
-            if !head.to_ascii_lowercase().contains("expect:") && head.starts_with("POST ") {
-                let mut body = vec![0; SMUGGLED.len()];
-                link.read_exact(&mut body).unwrap();
-            }
             app.record(&head);
+
+            // This app assumes that no body follows a rejected expectation.
+            if header(&head, "expect").is_none() {
+                link.read_exact(&mut vec![0; SMUGGLED.len()]).unwrap();
+            }
+            if header(&head, "x-slow").is_some() {
+                std::thread::sleep(Duration::from_millis(1500));
+            }
+
             link.send("HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\n\r\n");
+            if header(&head, "connection").as_deref() == Some("close") {
+                return;
+            }
         }
     });
 
-    let mut tls =
-        fixture.send(post(&format!("Expect: 100-continue\r\nContent-Length: {}\r\n", SMUGGLED.len()), SMUGGLED));
-    assert_eq!(tls.read_response().unwrap().status, 401);
-    assert_eq!(tls.round_trip(ORDER_REQUEST).status, 401);
+    let cases = ["", "X-Slow: 1\r\n", "X-Slow: 1\r\nAuthorization: NTLM abc\r\n"];
+    for fields in cases {
+        let fields = format!("{fields}Expect: 100-continue\r\nContent-Length: {}\r\n", SMUGGLED.len());
+        assert_eq!(fixture.send(post(&fields, SMUGGLED)).read_response().unwrap().status, 401);
+    }
 
+    fixture.wait_until_idle();
     let requests = fixture.app().requests();
-    assert!(requests.len() == 2 && !requests.concat().contains("SMUGGLED"), "{requests:#?}");
+    assert!(requests.len() == cases.len() && !requests.concat().contains("SMUGGLED"), "{requests:#?}");
 }

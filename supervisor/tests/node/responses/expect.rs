@@ -122,3 +122,18 @@ fn forwards_early_response_over_http2() {
         }
     }
 }
+
+#[test]
+fn app_answers_expectation() {
+    let node = start();
+    node.guest(POD_A).serve(|mut link, _| {
+        let Ok(head) = read_head(&mut link) else { return };
+        let status = if header(&head, "expect").is_some() { "307 Temporary Redirect" } else { "500 No Expect" };
+        link.send(format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n"));
+        let _ = link.read_remaining();
+    });
+
+    let rest = "/v1/orders/1 HTTP/1.1\r\nHost: a\r\nContent-Length: 4\r\nExpect: 100-continue\r\n\r\n";
+    assert_eq!(node.connect_https().round_trip(format!("PUT {rest}")).status, 307);
+    assert_eq!(node.send_egress(format!("PUT http://service-a.t.nova:8443{rest}")).status, 307);
+}

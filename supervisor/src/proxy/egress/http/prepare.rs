@@ -28,7 +28,8 @@ use crate::proxy::egress::tunnel::TunnelTarget;
 use crate::proxy::egress::{credential, filter};
 use crate::proxy::serve::{
     DeferredRequest, InboundRequest, ParsedAuthority, PrepareError, PreparedRequest, RequestSummary, Unprepared,
-    body_rules, check_fields, is_websocket_upgrade, method_override, request_input, rewrite_target, scheme_uses_tls,
+    await_continue, body_rules, check_fields, forwards_expectation, is_grpc_call, is_websocket_upgrade,
+    method_override, request_input, rewrite_target, scheme_uses_tls,
 };
 
 impl Connection {
@@ -129,6 +130,7 @@ impl Connection {
         };
         let refusal = query.refusals.pop();
         let permit = permit.with_route(route);
+        let permit = if is_grpc_call(&head) { permit.for_grpc_call() } else { permit };
         let permit = if escape_target(path.path_and_query()).is_ascii() { permit } else { permit.require_http1() };
 
         if !head.headers().value_of(header::HOST).is_some_and(|host| destination.matches_raw(host)) {
@@ -145,8 +147,7 @@ impl Connection {
         let may_change_version = protocol == UpstreamProtocol::Negotiated && head.version() != Version::HTTP_2;
         finalize_head(&mut head, &destination, permit.route(), &path)?;
         let rules = body_rules(&self.limits, &body, protocol);
-        let can_await_continue =
-            expects_continue && protocol != UpstreamProtocol::Http2 && matches!(body, InboundBody::Http1(_));
+        let can_await_continue = expects_continue && forwards_expectation(&body, protocol);
         let (mut body, meter) = RequestBody::new(body, rules);
         if !permit.app_credentials().is_allow() {
             // Servers may merge trailers into the headers.
@@ -165,8 +166,7 @@ impl Connection {
 
         // A body that is buffered here does not wait for the upstream's `100 Continue`.
         if can_await_continue && !body_action.requires_buffering() {
-            body.wait_for_continue();
-            head.headers_mut().set(header::EXPECT, &HeaderValue::from_static(headers::CONTINUE));
+            await_continue(&mut head, &mut body);
         }
 
         let request = R::from_message(Message { head, body });

@@ -5,7 +5,7 @@
 
 mod prepare;
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -50,9 +50,10 @@ struct Connection<'a> {
     port: &'a Port,
     connect_permit: &'a Permit,
     bearer: BearerAuth,
-    /// The app's HTTP version.
-    protocol: UpstreamProtocol,
+    /// The connections to the app, in the HTTP version of the port.
     pool: Rc<Pool>,
+    /// Those for gRPC calls to an `http` port.
+    grpc_pool: OnceCell<Rc<Pool>>,
     sessions: SessionPools,
     quota: Rc<UpstreamQuota>,
     xfcc: Option<HeaderValue>,
@@ -86,12 +87,12 @@ pub(super) async fn serve(
 
     let limits = HttpLimits::new(&conn.endpoint, &conn.spec.limits, Flow::ToGuest);
     let connection = Connection {
-        pool: pool_for(ingress, conn, connect_permit, protocol, limits.response_head),
+        pool: pool_for(ingress, &conn.spec, &conn.caller, connect_permit, protocol, limits.response_head),
+        grpc_pool: OnceCell::new(),
         xfcc: xfcc::header(conn),
         origin: origin(conn, connect_permit),
         limits,
         bearer: BearerAuth::new(&ingress.authn.tokens, &conn.spec, connect_permit),
-        protocol,
         ingress,
         sessions: SessionPools::default(),
         quota: UpstreamQuota::new(&conn.endpoint),
@@ -226,6 +227,18 @@ impl ProxySide for Connection<'_> {
 }
 
 impl Connection<'_> {
+    /// Returns the pool for a request. Apps such as etcd serve both HTTP/1.1 and gRPC on one port.
+    fn select_pool(&self, is_grpc_call: bool) -> &Rc<Pool> {
+        if !is_grpc_call || self.pool.protocol() != UpstreamProtocol::Http1 {
+            return &self.pool;
+        }
+
+        self.grpc_pool.get_or_init(|| {
+            let protocol = UpstreamProtocol::ProbedHttp2;
+            pool_for(self.ingress, &self.spec, &self.caller, self.connect_permit, protocol, self.limits.response_head)
+        })
+    }
+
     fn open_record(&self) -> Record {
         let mut record = Record::open(&self.ingress.audit, RecordKind::Request, Direction::Ingress, &self.spec);
         if let (Some(peer), Some(label)) = (&self.caller.identity, &self.peer_label) {
@@ -247,18 +260,18 @@ impl Connection<'_> {
 /// Anonymous callers get a private pool, because their address may later belong to a different client.
 fn pool_for(
     ingress: &Ingress,
-    conn: &Identified,
+    spec: &EndpointSpec,
+    caller: &Caller,
     connect_permit: &Permit,
     protocol: UpstreamProtocol,
     limits: MessageLimits,
 ) -> Rc<Pool> {
     let pools = ingress.dialer.pools();
-    match &conn.caller.identity {
+    match &caller.identity {
         Some(identity) => {
-            let from = conn.caller.addr;
-            pools.get(PoolKey::for_guest(&conn.spec, connect_permit, &identity.cert_sha256, from, protocol, limits))
+            pools.get(PoolKey::for_guest(spec, connect_permit, &identity.cert_sha256, caller.addr, protocol, limits))
         }
-        None => pools.new_private(&conn.spec.pod_uid, conn.spec.generation, protocol, limits),
+        None => pools.new_private(&spec.pod_uid, spec.generation, protocol, limits),
     }
 }
 

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use http::uri::Scheme;
-use http::{Version, header};
+use http::{HeaderValue, Version, header};
 use nova_audit::{DetailCode, Reason};
 use nova_engine::input::McpMessage;
 use nova_model::host::Authority;
@@ -21,8 +21,9 @@ use crate::protocol::message::{Headers, Message, RequestParts};
 use crate::protocol::preamble::{CALL_ID, parse_call_id};
 use crate::proxy::copy::ForwardRequest;
 use crate::proxy::serve::{
-    DeferredRequest, InboundRequest, ParsedAuthority, PrepareError, PreparedRequest, Unprepared, body_rules,
-    check_fields, is_websocket_upgrade, method_override, request_input, rewrite_target,
+    DeferredRequest, InboundRequest, ParsedAuthority, PrepareError, PreparedRequest, Unprepared, await_continue,
+    body_rules, check_fields, forwards_expectation, is_grpc_call, is_websocket_upgrade, method_override, request_input,
+    rewrite_target,
 };
 
 impl Connection<'_> {
@@ -79,7 +80,10 @@ impl Connection<'_> {
         record.set_dest(authority.authority.host().as_str(), port);
         let path = canonical_path(head.method(), head.uri(), record)?;
         record.set_request(head.method().as_str(), path.path());
-        let is_upgrade = self.protocol == UpstreamProtocol::Http1 && is_websocket_upgrade(&head);
+        let pool = self.select_pool(is_grpc_call(&head));
+        let protocol = pool.protocol();
+        let expects_continue = headers::expects_continue(head.headers());
+        let is_upgrade = protocol == UpstreamProtocol::Http1 && is_websocket_upgrade(&head);
         let method_override = method_override(&head, record)?;
         headers::strip_request_headers_except(head.headers_mut(), self.origin.trusted_headers());
         let input = request_input(self.connect_permit.input(), &head, method_override, &path, is_upgrade, message);
@@ -102,9 +106,19 @@ impl Connection<'_> {
         self.origin.apply(head.headers_mut());
         headers::join_cookies(head.headers_mut());
         rewrite_target(&mut head, &authority.canonical, &path)?;
-        let rules = body_rules(&self.limits, &body, self.protocol);
-        let (body, meter) = RequestBody::new(body, rules);
-        let pool = self.sessions.select(Rc::clone(&self.pool), head.headers());
+        let rules = body_rules(&self.limits, &body, protocol);
+        let pool = self.sessions.select(Rc::clone(pool), head.headers());
+
+        let may_close = !is_upgrade && !pool.is_session();
+        let awaits_continue = expects_continue && may_close && forwards_expectation(&body, protocol);
+        let (mut body, meter) = RequestBody::new(body, rules);
+        if awaits_continue {
+            await_continue(&mut head, &mut body);
+
+            // A slow app gets the body anyway. If it then rejects the request, it could take the body for the next one.
+            head.headers_mut().set(header::CONNECTION, &HeaderValue::from_static("close"));
+        }
+
         let request = R::from_message(Message { head, body });
         let quota = Rc::clone(&self.quota);
         Ok((permit, ForwardRequest { request, meter, pool, quota, secret: None }))
