@@ -398,6 +398,7 @@ apply_mode(rules, result) := result if {
 	result.reason == "needs_mcp_message"
 } else := result if {
 	input.readings.literal_paths
+	count([rule | some rule in rules.candidates; forwards_verbatim(rule)]) == 0
 } else := would_deny(rules.usable[0]) if {
 	count(rules.usable) > 0
 	auditable(rules)
@@ -406,10 +407,11 @@ apply_mode(rules, result) := result if {
 	auditable(rules)
 } else := result
 
-# No audit mode allows an upgrade, or an ambiguous path that no rule of the pair accepts.
+# No audit mode allows an upgrade, or an ambiguous path or an invalid override that no rule of the pair accepts.
 auditable(rules) if {
 	object.get(input, "upgrade", "") == ""
 	accepts_ambiguities(rules)
+	accepts_override(rules)
 }
 
 # ---- Request matching
@@ -423,6 +425,7 @@ l7_ok(rule) if {
 l7_ok(rule) if {
 	rule.l4 == true
 	options_ok(rule)
+	override_ok(rule)
 }
 
 # Redundant fast path: most requests are unambiguous and not upgrades.
@@ -430,6 +433,7 @@ extras_ok(_) if {
 	object.get(input, "upgrade", "") == ""
 	object.get(input, "readings", "") == ""
 	contains(input.path, "%2F") == false
+	input.path != "/<invalid>"
 }
 
 extras_ok(rule) if {
@@ -440,8 +444,10 @@ extras_ok(rule) if {
 
 # The rule options required by this path's ambiguities: an encoded slash, which is always "%2F" in a
 # canonical path, and each kind of alternative interpretation in `input.readings`. A rule matches
-# only if it enables all of them.
-required_options := array.concat(
+# only if it enables all of them. No option admits an invalid target.
+required_options := ["any_path"] if {
+	input.path == "/<invalid>"
+} else := array.concat(
 	array.concat(
 		["literal_paths" | input.readings.literal_paths],
 		["encoded_slash" | path := input.path; contains(path, "%2F")],
@@ -462,7 +468,28 @@ has_option(rule, option) if rule[option] == true
 # A rule that matches no paths cannot misread one.
 has_option(rule, option) if {
 	rule.l4 == true
-	option != "literal_paths"
+	option in {"encoded_slash", "encoded_percent", "empty_segments"}
+}
+
+has_option(rule, _) if forwards_verbatim(rule)
+
+# No interpretation of a target can defeat a rule that restricts no path.
+forwards_verbatim(rule) if {
+	rule.l4 == true
+	lenient(rule)
+}
+
+forwards_verbatim(rule) if {
+	some prefix in rule.prefix
+	prefix == "/"
+	lenient(rule)
+}
+
+# Nothing but the rule's methods and paths depends on how a server interprets the request.
+lenient(rule) if {
+	object.get(rule, "credential", "") == ""
+	count([key | some key in ["strict", "mcp", "refuses"]; rule[key]]) == 0
+	count([true | data.nova.site_module_count]) == 0
 }
 
 readings := [path | some paths in input.readings; some path in paths]
@@ -486,7 +513,23 @@ method_ok(rule) if {
 	rule.methods[object.get(input, "method_override", input.method)]
 }
 
-method_ok(rule) if rule.methods["*"]
+method_ok(rule) if {
+	rule.methods["*"]
+	override_ok(rule)
+}
+
+override_ok(_) if object.get(input, "method_override", "") != "(invalid)"
+
+# A rule that restricts no method ignores an invalid override.
+override_ok(rule) if {
+	input.method_override == "(invalid)"
+	allows_any_method(rule)
+	lenient(rule)
+}
+
+allows_any_method(rule) if rule.l4 == true
+
+allows_any_method(rule) if rule.methods["*"]
 
 path_ok(rule, path) if rule.exact[path]
 
@@ -604,6 +647,9 @@ decide_request(rules, shortlist) := granted(matching[0]) if {
 	auditable(rules)
 	unfiltered := [rule | some rule in audited; filters_ok(rule)]
 	count(unfiltered) > 0
+} else := denied("malformed") if {
+	input.method_override == "(invalid)"
+	count([rule | some rule in rules.candidates; override_ok(rule)]) == 0
 } else := denied(mismatch_reason(rules)) if {
 	accepts_ambiguities(rules)
 } else := denied(reasons[options[0]]) if {
@@ -636,7 +682,16 @@ accepts_ambiguities(rules) if {
 	options_ok(rule)
 }
 
+accepts_override(_) if object.get(input, "method_override", "") != "(invalid)"
+
+accepts_override(rules) if {
+	input.method_override == "(invalid)"
+	some rule in rules.candidates
+	override_ok(rule)
+}
+
 reasons := {
+	"any_path": "bad_path",
 	"literal_paths": "bad_path",
 	"encoded_slash": "escaped_slash",
 	"encoded_percent": "escaped_percent",

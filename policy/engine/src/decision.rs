@@ -87,8 +87,10 @@ pub enum DecisionReason {
     EscapedPercent,
     /// The path has an empty segment and no rule of the pair allows one.
     EmptySegment,
-    /// The path is valid only as a literal key, and no rule of the pair has `literal_paths`.
+    /// The target has no canonical form, and no rule of the pair accepts it as it is.
     BadPath,
+    /// A method override is invalid, and no rule of the pair ignores it.
+    Malformed,
     /// No rule of the pair allows this opaque stream: each has an `http` block, or refuses the app's own TLS.
     NeedsOpaqueGrant,
     /// A tool rule matches the request's head. The supervisor reads the body, and asks again with its message.
@@ -138,6 +140,7 @@ impl From<DecisionReason> for Reason {
             DecisionReason::EscapedPercent => Self::EscapedPercent,
             DecisionReason::EmptySegment => Self::EmptySegment,
             DecisionReason::BadPath => Self::BadPath,
+            DecisionReason::Malformed => Self::Malformed,
             DecisionReason::NeedsOpaqueGrant => Self::NeedsOpaqueGrant,
             DecisionReason::NeedsMcpMessage => Self::NeedsMcpMessage,
             DecisionReason::McpMismatch => Self::McpMismatch,

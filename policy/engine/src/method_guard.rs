@@ -1,4 +1,4 @@
-//! Rejects forbidden HTTP methods and invalid method overrides before policy is evaluated.
+//! Rejects forbidden HTTP methods before policy is evaluated, and finds method overrides.
 
 use std::borrow::Cow;
 use std::ops::Deref;
@@ -16,14 +16,18 @@ pub const OVERRIDE_HEADERS: [&str; 3] = ["x-http-method-override", "x-http-metho
 /// Methods that an override may name. A closed list keeps arbitrary header and query values out of the audit log.
 const OVERRIDABLE: [&str; 8] = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "MERGE"];
 
-/// The reason that a request is rejected before policy evaluation.
+/// The `method_override` that the policy sees after [`MethodError::Override`]. Only a rule that restricts no method
+/// matches it.
+pub const INVALID_OVERRIDE: &str = "(invalid)";
+
+/// The reason that a request's method is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum MethodError {
     /// The method is CONNECT, TRACE or TRACK.
     #[error("CONNECT, TRACE and TRACK are rejected regardless of the rules")]
     Forbidden,
     /// A method override names an unknown method, or several.
-    #[error("a method override (x-http-method-override, _method) must name one of {}, regardless of the rules", OVERRIDABLE.join(", "))]
+    #[error("a method override (x-http-method-override, _method) must name one of {}", OVERRIDABLE.join(", "))]
     Override,
 }
 

@@ -14,7 +14,7 @@ use crate::data::{EgressTarget, NodeData};
 use crate::engine::Policy;
 use crate::explain::hints;
 use crate::input::{Input, McpMessage, Peer};
-use crate::method_guard::MethodError;
+use crate::method_guard::{INVALID_OVERRIDE, MethodError};
 use crate::path::{CanonicalPath, PathError};
 use crate::transport::{PortClaim, app_tls_input};
 use crate::{method_guard, reference, suggest};
@@ -54,7 +54,7 @@ enum Operation {
     Opaque,
     Udp,
     Lookup,
-    Request(String, CanonicalPath),
+    Request { method: String, method_override: Option<&'static str>, path: CanonicalPath },
 }
 
 /// An error parsing a query or resolving it on this node.
@@ -69,7 +69,7 @@ pub enum QueryError {
     /// The request path is invalid.
     #[error("the path is rejected before policy is evaluated")]
     Path(#[source] PathError),
-    /// The method or method override is rejected before policy evaluation.
+    /// The method is rejected before policy evaluation.
     #[error(transparent)]
     Method(#[from] MethodError),
     /// The destination is neither a workload nor a valid host.
@@ -137,7 +137,7 @@ impl FromStr for Query {
         };
 
         let query = Self::without_message(request)?;
-        if !matches!(query.operation, Operation::Request(..)) {
+        if !matches!(query.operation, Operation::Request { .. }) {
             return Err(QueryError::Syntax);
         }
         Ok(Self { message: Some(message), ..query })
@@ -157,14 +157,17 @@ impl Query {
             [to, word] if word.eq_ignore_ascii_case("dns") => (*to, Operation::Lookup),
             [to, word] if word.eq_ignore_ascii_case("opaque") => (*to, Operation::Opaque),
             [to, method, target] => {
-                method_guard::check(method, target.split_once('?').map(|(_, query)| query))?;
+                method_guard::check(method, None)?;
+                let query = target.split_once('?').map_or("", |(_, query)| query);
+                let method_override =
+                    method_guard::method_override(method, [], query).unwrap_or(Some(INVALID_OVERRIDE));
                 let path = match *target {
                     "*" => CanonicalPath::asterisk(),
                     target => CanonicalPath::parse(target.as_bytes())
-                        .or_else(|error| CanonicalPath::literal(target.as_bytes()).ok_or(error))
+                        .or_else(|error| CanonicalPath::substitute(target.as_bytes(), error))
                         .map_err(QueryError::Path)?,
                 };
-                (*to, Operation::Request((*method).to_owned(), path))
+                (*to, Operation::Request { method: (*method).to_owned(), method_override, path })
             }
             _ => return Err(QueryError::Syntax),
         };
@@ -361,11 +364,8 @@ impl Query {
         match &self.operation {
             Operation::Connect | Operation::Udp | Operation::Lookup => connect,
             Operation::Opaque => connect.opaque(),
-            Operation::Request(method, path) => {
-                // Parsing has rejected invalid overrides.
-                let query = path.path_and_query().split_once('?').map_or("", |(_, query)| query);
-                let overridden = method_guard::method_override(method, [], query).unwrap_or_default();
-                let request = connect.request(method, path).with_method_override(overridden);
+            Operation::Request { method, method_override, path } => {
+                let request = connect.request(method, path).with_method_override(*method_override);
                 match &self.message {
                     Some(message) => request.with_mcp(message),
                     None => request,

@@ -4,6 +4,7 @@
 //! test compares it with the engine. It sees no Rego, so only an [`Evaluator`](crate::Evaluator) can tell what a node
 //! decides under a bundle.
 
+use std::borrow::Cow;
 use std::net::IpAddr;
 
 use nova_audit::{Direction, Phase};
@@ -37,6 +38,7 @@ pub fn decide(data: &NodeData, input: &Input) -> Decision {
         return Decision::deny(DecisionReason::Ceiling);
     }
 
+    let input = &*under_site_modules(data, input);
     let candidates = candidates(data, input);
     let decision = decide_by_rules(&candidates, input);
     if decision.allow || decision.reason == DecisionReason::NeedsMcpMessage {
@@ -48,12 +50,25 @@ pub fn decide(data: &NodeData, input: &Input) -> Decision {
 
 /// Returns whether the rules allow `input` without the help of their tenant's audit mode.
 pub(crate) fn is_allowed_by_rules(data: &NodeData, input: &Input) -> bool {
-    decide_by_rules(&candidates(data, input), input).allow
+    decide_by_rules(&candidates(data, input), &under_site_modules(data, input)).allow
+}
+
+/// Returns `input` for the conditions. A site module may read any path or method, so it makes all rules strict.
+pub(crate) fn under_site_modules<'i>(data: &NodeData, input: &'i Input) -> Cow<'i, Input> {
+    if data.site_module_count.is_some() { Cow::Owned(input.to_strict()) } else { Cow::Borrowed(input) }
+}
+
+/// Returns the rule that `decision` names for `input`, if it is one of the candidates.
+pub fn deciding_rule<'d>(data: &'d NodeData, input: &Input, decision: &Decision) -> Option<&'d RuleEntry> {
+    candidates(data, input).into_iter().find(|rule| *rule.id == *decision.rule_id)
 }
 
 /// Returns the decision for a call that the rules deny, if its tenant's audit mode allows it.
 fn decide_in_audit_mode(data: &NodeData, candidates: &[&RuleEntry], input: &Input) -> Option<Decision> {
-    if !data.is_in_audit_mode(input.subject()) || has_literal_path(input) {
+    if !data.is_in_audit_mode(input.subject()) {
+        return None;
+    }
+    if has_literal_path(input) && !candidates.iter().any(|rule| rule.forwards_verbatim(input)) {
         return None;
     }
     if input.upgrade().is_some() || condition_denial(candidates, input).is_some() {
@@ -75,7 +90,7 @@ fn usable<'d>(candidates: &[&'d RuleEntry], input: &Input) -> impl Iterator<Item
     candidates.iter().copied().filter(|rule| all_hold(ConditionScope::Grant, rule, input))
 }
 
-fn has_literal_path(input: &Input) -> bool {
+pub(crate) fn has_literal_path(input: &Input) -> bool {
     Ambiguity::all_in(input.path().unwrap_or_default()).any(|ambiguity| ambiguity == Ambiguity::Literal)
 }
 
@@ -255,17 +270,22 @@ fn add_external_rules<'d>(peers: &'d ExternalPeers, input: &Input, rules: &mut V
 /// Overrides an engine's decision with any condition-specific denial.
 ///
 /// A bundle's Rego may predate a condition and ignore it. Its rules were never meant to allow such inputs, and none of
-/// them opts in.
-pub(crate) fn enforce_condition_denials(decision: Decision, data: &NodeData, input: &Input) -> Decision {
+/// them opts in. With `is_strict`, no rule is exempt for restricting no path or method.
+pub(crate) fn enforce_condition_denials(
+    decision: Decision,
+    data: &NodeData,
+    input: &Input,
+    is_strict: bool,
+) -> Decision {
     use DecisionReason as Reason;
 
     let is_audited = decision.would_deny && data.is_in_audit_mode(input.subject());
-    if is_audited || decision.reason == Reason::Ceiling {
+    if decision.reason == Reason::Ceiling {
         return decision;
     }
 
     // Rego that predates UDP would apply the TCP rules.
-    if input.is_udp() && data.egress_tables(input.subject()).all(|egress| egress.udp.is_none()) {
+    if input.is_udp() && !is_audited && data.egress_tables(input.subject()).all(|egress| egress.udp.is_none()) {
         return Decision::deny(Reason::NoGrant);
     }
 
@@ -277,7 +297,9 @@ pub(crate) fn enforce_condition_denials(decision: Decision, data: &NodeData, inp
     let is_deciding_rule = |rule: &&RuleEntry| decision.reason != Reason::Rule || *rule.id == *decision.rule_id;
     let mut rules = candidates(data, input);
     rules.retain(is_deciding_rule);
-    condition_denial(&rules, input).map_or(decision, Decision::deny)
+
+    let input = if is_strict { Cow::Owned(input.to_strict()) } else { under_site_modules(data, input) };
+    condition_denial(&rules, &input).map_or(decision, Decision::deny)
 }
 
 fn allow_by(rule: &RuleEntry) -> Decision {

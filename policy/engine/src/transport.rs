@@ -7,6 +7,8 @@ use nova_model::host::{Host, HostKind};
 use crate::data::{ANY_HOST, AUDIT_RULE, AppCredentials, EgressTarget, NodeData, RuleEntry, Specificity, UpstreamTls};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::{FilteredContent, Input};
+use crate::method_guard::INVALID_OVERRIDE;
+use crate::path::{Ambiguity, INVALID_PATH};
 use crate::reference;
 
 /// The rules that compete for a tunnel, whose handling is chosen before any of its requests is known.
@@ -113,8 +115,25 @@ impl PortClaim {
             return Self::Denied;
         }
 
-        Self::of_http(data, input, decision)
+        // A request must not lose its TLS only because a rule for port 80 does not check its target or override.
+        let claim = Self::of_http(data, input, decision);
+        if is_ambiguous(input) {
+            let rules = TunnelRules::new(data, input);
+            if let Some(rule) = rules.0.iter().find(|rule| adds_tls(rule.target)) {
+                return claim.max(Self::Allowed(rule.target.specificity()));
+            }
+        }
+
+        claim
     }
+}
+
+/// Returns whether servers may disagree on the path or the method of the request `input`.
+fn is_ambiguous(input: &Input) -> bool {
+    let path = input.path().unwrap_or_default();
+    path == INVALID_PATH
+        || Ambiguity::all_in(path).next().is_some()
+        || input.method_override() == Some(INVALID_OVERRIDE)
 }
 
 /// Returns whether `host` is a workload for which `source` has rules on the HTTP port 443, and none on port 80. A fixed

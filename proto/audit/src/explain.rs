@@ -158,7 +158,7 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
             format!("The client did not send valid HTTP on a port whose rules inspect requests. {fault}")
         }
         Reason::BadPath => {
-            format!("Servers could interpret the path in several ways, so it is never forwarded: {fault}.")
+            format!("Servers could interpret the path in several ways, so no grant forwarded it: {fault}.")
         }
         Reason::BadDestination => {
             format!("The host is invalid, or the request names another host than its connection. {fault}")

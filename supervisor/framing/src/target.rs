@@ -2,6 +2,7 @@
 
 use crate::RejectReason;
 use crate::line::classify_bad_byte;
+use crate::uri::ESCAPES;
 
 /// Schemes allowed in an absolute-form target.
 const SCHEMES: [&[u8]; 2] = [b"http://", b"https://"];
@@ -43,15 +44,24 @@ fn strip_scheme<'a>(target: &'a [u8], scheme: &[u8]) -> Option<&'a [u8]> {
     prefix.eq_ignore_ascii_case(scheme).then_some(rest)
 }
 
-/// Requires visible ASCII without a fragment. Quotes, brackets, backslashes and the like pass here and are left to path
-/// canonicalization.
+/// Requires visible characters without a fragment. Quotes, backslashes, UTF-8 and the like, which clients such as curl do
+/// not encode, pass here and are left to the rules.
 fn check_bytes(target: &[u8]) -> Result<(), RejectReason> {
     let valid = target.iter().fold(true, |valid, &byte| valid & (byte > b' ' && byte < 0x7f && byte != b'#'));
     if valid {
         return Ok(());
     }
-    let reason = target.iter().find_map(|&byte| classify_bad_byte(byte));
-    Err(reason.unwrap_or(if target.contains(&b'#') { RejectReason::FragmentInTarget } else { RejectReason::BadTarget }))
+    let is_visible = |ch: char| ch.is_ascii() || !(ch.is_control() || ch.is_whitespace() || ESCAPES.contains(&ch));
+    let has_valid_text = str::from_utf8(target).is_ok_and(|text| text.chars().all(is_visible));
+    let mut suspects = target.iter().filter(|byte| byte.is_ascii() || !has_valid_text);
+    if let Some(reason) = suspects.find_map(|&byte| classify_bad_byte(byte)) {
+        return Err(reason);
+    }
+
+    if target.contains(&b'#') {
+        return Err(RejectReason::FragmentInTarget);
+    }
+    if target.contains(&b' ') { Err(RejectReason::BadTarget) } else { Ok(()) }
 }
 
 /// Returns whether `text` is `host` or `host:port`.
@@ -117,7 +127,9 @@ mod tests {
 
         assert_eq!(check_target(b"GET", b"ws://a.test/", false), Err(RejectReason::BadTarget));
         assert_eq!(check_target(b"GET", b"/a#b", true), Err(RejectReason::FragmentInTarget));
-        assert_eq!(check_target(b"GET", b"/a\xc3\xa9", true), Err(RejectReason::NonAscii));
+        for target in [&b"/a\xc3"[..], b"/a\xc0\xaf", "/a\u{85}".as_bytes(), "/a\u{fdd0}".as_bytes()] {
+            assert_eq!(check_target(b"GET", target, true), Err(RejectReason::NonAscii));
+        }
     }
 
     #[test]

@@ -136,6 +136,11 @@ impl Permit {
         self.outcome.decision.would_deny
     }
 
+    /// Returns whether the granting rule restricts no path, so that the target stays as the client sent it.
+    pub(crate) fn forwards_verbatim(&self) -> bool {
+        self.policy().is_some_and(|policy| policy.forwards_verbatim(&self.input, &self.outcome.decision))
+    }
+
     /// Returns the stored values to inject, in the rule's order.
     pub fn credentials(&self) -> &[GrantedCredential] {
         self.credentials.as_deref().map_or(&[], |credentials| &credentials.stored)
@@ -354,6 +359,16 @@ impl Decider {
     /// Returns whether the active policy allows `input`, without issuing a permit or writing an audit record.
     pub(crate) fn would_allow(&self, pod_uid: &str, input: Input) -> bool {
         self.current_policy().is_some_and(|policy| self.evaluate(&policy, pod_uid, &input).decision().allow)
+    }
+
+    /// Returns whether a rule with `literal_paths` would allow `input`.
+    pub(crate) fn would_allow_literal(&self, pod_uid: &str, input: &Input) -> bool {
+        let Some(policy) = self.current_policy() else { return false };
+        let evaluation = self.evaluate(&policy, pod_uid, input);
+        let decision = evaluation.decision();
+
+        let rule = nova_engine::reference::deciding_rule(policy.data(), &evaluation.input, decision);
+        decision.allow && rule.is_some_and(|rule| rule.literal_paths)
     }
 
     /// Returns whether the preferred rule for `input` has a credential, whether or not it is available.

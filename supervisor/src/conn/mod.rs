@@ -42,7 +42,7 @@ pub(crate) use exchange::{Exchange, InFlight, log_slow_exchanges};
 pub use interim::InterimResponses;
 pub use limits::HttpLimits;
 pub use registry::{ConnectionInfo, ConnectionRegistry, RegistrationGuard};
-pub use target::{canonical_path, literal_path};
+pub(crate) use target::RequestTarget;
 pub use timer::ConnectionTimer;
 
 /// A connection that was admitted under its endpoint's limit, with an open audit record.

@@ -1,9 +1,12 @@
 //! Converts a request between its HTTP/1.1 and HTTP/2 forms, preserving its authority and target.
 
+use std::borrow::Cow;
+
 use http::uri::{Authority, PathAndQuery, Scheme};
 use http::{HeaderValue, Method, Request, Uri, Version, header};
 use hyper::body::Body;
 use nova_audit::Reason;
+use nova_framing::unescape_target;
 
 use crate::protocol::message::Headers;
 
@@ -21,12 +24,12 @@ pub(super) fn to_http1<B: Body>(request: &mut Request<B>) -> Result<(), Reason> 
 
 /// Converts to HTTP/2, with the authority in the URI and no `Host` header.
 pub(super) fn to_http2<B: Body>(request: &mut Request<B>, scheme: &Scheme) -> Result<(), Reason> {
-    if !request.uri().path_and_query().is_none_or(|target| target.as_str().is_ascii()) {
-        // Only the HTTP/1.1 validator can restore such a target to its original bytes.
-        return Err(Reason::BadPath);
+    let mut parts = request.uri().clone().into_parts();
+    if let Some(Cow::Owned(target)) = parts.path_and_query.as_ref().map(|target| unescape_target(target.as_str())) {
+        // h2 cannot send most of the characters that the HTTP/1.1 validator restores.
+        parts.path_and_query = Some(PathAndQuery::try_from(target).map_err(|_| Reason::BadPath)?);
     }
 
-    let mut parts = request.uri().clone().into_parts();
     if let Some(host) = request.headers_mut().remove(header::HOST) {
         parts.authority = Some(Authority::try_from(host.as_bytes()).map_err(|_| Reason::BadDestination)?);
     }

@@ -16,8 +16,7 @@ use crate::routes::{EgressMethod, MODES, PROTOCOLS, Route, TLS_MODES};
 use crate::task::RequestSpec;
 
 /// A rule that allows every request that the clients send.
-const ALLOW_ALL_HTTP: &str =
-    "http: {methods: [GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS], paths: ['/**'], encoded_slash: true}";
+const ALLOW_ALL_HTTP: &str = "http: {methods: [GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS], paths: ['/**']}";
 
 /// A client, a server and the route between them.
 #[derive(Clone, Copy)]

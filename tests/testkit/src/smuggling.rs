@@ -153,7 +153,7 @@ pub fn control_and_non_ascii_bytes() -> Vec<Attack> {
         get("X: \x1b[0m", ControlByte),
         get("Connection: caf\u{e9}", NonAscii),
         get("X\u{e9}: a", NonAscii),
-        raw(format!("GET /v1/orders/caf\u{e9} HTTP/1.1\r\n{HOST}\r\n\r\n"), NonAscii),
+        raw(format!("GET /v1/orders/a\u{85}b HTTP/1.1\r\n{HOST}\r\n\r\n"), NonAscii),
     ];
 
     for byte in [0x00_u8, 0x01, 0x08, 0x0b, 0x0c, 0x1b, 0x1f, 0x7f, 0x80, 0xa0, 0xc3, 0xff] {

@@ -142,7 +142,7 @@ impl Grant {
         let RuleEntry {
             upgrade, l4, encoded_slash, encoded_percent, empty_segments, literal_paths,
             id: _, rank: _, disabled: _, methods: _, exact: _, prefix: _, segs: _, segs_prefix: _,
-            audit: _, credential: _, src: _, jwt: _, icmp: _, mcp: _, refuses: _,
+            audit: _, credential: _, src: _, jwt: _, icmp: _, mcp: _, refuses: _, strict: _,
         } = &self.rule.entry;
         [
             (RiskKind::UpgradeAdded, "upgrade", *l4 || !upgrade.is_empty()),
@@ -150,6 +150,20 @@ impl Grant {
             (RiskKind::EncodedPercentAdded, "encoded_percent", *encoded_percent),
             (RiskKind::EmptySegmentsAdded, "empty_segments", *empty_segments),
             (RiskKind::LiteralPathsAdded, "literal_paths", *literal_paths),
+        ]
+    }
+
+    /// Returns whether the rule admits each kind of request that a rule for all paths or methods needs no option for.
+    pub(super) fn unchecked_requests(&self) -> [bool; 6] {
+        let entry = &self.rule.entry;
+        let any_target = entry.accepts_any_target();
+        [
+            any_target,
+            any_target || entry.literal_paths,
+            any_target || entry.literal_paths || entry.encoded_slash,
+            any_target || entry.literal_paths || entry.encoded_percent,
+            any_target || entry.literal_paths || entry.empty_segments,
+            entry.is_lenient() && self.has_method("*"),
         ]
     }
 

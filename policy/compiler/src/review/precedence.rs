@@ -53,6 +53,10 @@ pub(super) fn takes_over(next: &Grant, previous: &Grant, mut earlier: Vec<&Grant
     earlier.retain(|other| {
         (other.rule.entry.l4 || !is_opaque) && shared().zip(other.options()).all(|(shared, own)| own.2 || !shared)
     });
+    let shared = || next.unchecked_requests().into_iter().zip(previous.unchecked_requests());
+    earlier
+        .retain(|other| shared().zip(other.unchecked_requests()).all(|((left, right), own)| own || !(left && right)));
+
     let of_next = next.methods().filter(|method| previous.has_method(method));
     let methods: Vec<&str> = of_next.chain(previous.methods().filter(|method| next.has_method(method))).collect();
     let left = open_paths(next, &methods, &earlier);

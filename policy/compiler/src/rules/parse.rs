@@ -78,6 +78,7 @@ pub(super) fn read_rule(reader: &mut Reader<'_>, node: &Node, file: &Arc<str>) -
     let (tls, intercept) = requests::read_tls(reader, &map, &to, !entry.l4);
     let sni_optional = requests::read_sni_optional(reader, &map, &to, !entry.l4);
     let app_credentials = requests::read_app_credentials(reader, &map, &to, !entry.l4);
+    entry.strict = app_credentials == AppCredentials::Remove;
     if app_credentials == AppCredentials::Deny {
         entry.refuses.insert(FilteredContent::AppCredential, true);
     }

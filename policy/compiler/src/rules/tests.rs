@@ -268,7 +268,7 @@ fn compiles_grpc_to_post_paths() {
 #[test]
 fn requires_opt_in_for_encoded_slash() {
     let policy = load(&[
-        "from: {workload: x}, to: {external: closed.test, port: 443}, http: {paths: ['/**', '/*']}",
+        "from: {workload: x}, to: {external: closed.test, port: 443}, http: {paths: ['/*']}",
         "from: {workload: x}, to: {external: bytes.test, port: 443}",
         "from: {workload: x}, to: {external: open.test, port: 443}, http: {methods: [GET], paths: ['/*', '/g%2Fp/**'], encoded_slash: true}",
     ]);
@@ -294,14 +294,15 @@ fn requires_opt_in_for_encoded_slash() {
 
 #[test]
 fn matches_every_reading_of_ambiguous_path() {
+    // Without their filter, the rules for all paths would accept any target.
     let policy = load(&[
-        "from: {workload: x}, to: {external: closed.test, port: 443}, http: {paths: ['/**']}",
-        "from: {workload: x}, to: {external: slash.test, port: 443}, http: {encoded_slash: true}",
+        "from: {workload: x}, to: {external: closed.test, port: 443}, http: {paths: ['/**']}, get_body: deny",
+        "from: {workload: x}, to: {external: slash.test, port: 443}, http: {encoded_slash: true}, get_body: deny",
         "from: {workload: x}, to: {external: percent.test, port: 443}, http: {paths: ['/t/*/p', '/a/**'], encoded_percent: true}",
         "from: {workload: x}, to: {external: empty.test, port: 443}, http: {paths: ['/b/**', /c/d], empty_segments: true}",
-        "from: {workload: x}, to: {external: two.test, port: 443}, http: {encoded_percent: true}",
-        "from: {workload: x}, to: {external: two.test, port: 443}, http: {empty_segments: true}",
-        "from: {workload: x}, to: {external: all.test, port: 443}, http: {encoded_slash: true, encoded_percent: true, empty_segments: true}",
+        "from: {workload: x}, to: {external: two.test, port: 443}, http: {encoded_percent: true}, get_body: deny",
+        "from: {workload: x}, to: {external: two.test, port: 443}, http: {empty_segments: true}, get_body: deny",
+        "from: {workload: x}, to: {external: all.test, port: 443}, http: {encoded_slash: true, encoded_percent: true, empty_segments: true}, get_body: deny",
     ]);
 
     for (host, target, expected) in [

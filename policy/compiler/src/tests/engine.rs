@@ -230,8 +230,8 @@ fn decides_largest_rule_within_budget() {
 #[test]
 fn denies_escaped_slash_despite_old_rego() {
     let rules = "
-- {id: closed, tenant: t, from: {workload: x}, to: {external: closed.test, port: 443}, http: {paths: ['/**']}}
-- {id: other, tenant: t, from: {workload: x}, to: {external: open.test, port: 443}, http: {paths: ['/**']}}
+- {id: closed, tenant: t, from: {workload: x}, to: {external: closed.test, port: 443}, http: {paths: ['/*']}}
+- {id: other, tenant: t, from: {workload: x}, to: {external: open.test, port: 443}, http: {paths: ['/*']}}
 - {id: open, tenant: t, from: {workload: x}, to: {external: open.test, port: 443}, http: {encoded_slash: true}}
 ";
 

@@ -28,17 +28,14 @@ fn evaluate(text: &str) -> Vec<(String, bool)> {
 fn rejects_invalid_queries() {
     let incomplete = ["", "x", "x ->", "-> y", "x -> y GET", "x -> y: GET /"];
     let bad_callers = ["x@ -> y", "@10.0.0.1 -> y", "x@somewhere -> y", "10.0.0.1@10.0.0.2 -> y", "x y -> z"];
-    let bad_requests = ["x -> y GET /%00", "x -> y a b c"];
+    let bad_requests = ["x -> y GET /a#b", "x -> y a b c"];
     for bad in [&incomplete[..], &bad_callers, &bad_requests].concat() {
         let query = bad.parse::<Query>();
         assert!(query.is_err(), "{bad}: {query:?}");
     }
 
-    for (request, expected) in [("TRACE /v1", MethodError::Forbidden), ("GET /v1?_method=TRACE", MethodError::Override)]
-    {
-        let query = format!("x -> service-a {request}").parse::<Query>();
-        assert!(matches!(query, Err(QueryError::Method(actual)) if actual == expected), "{request}: {query:?}");
-    }
+    let query = "x -> service-a TRACE /v1".parse::<Query>();
+    assert!(matches!(query, Err(QueryError::Method(MethodError::Forbidden))), "{query:?}");
 
     let policy = policy(CASE_RULES, CASE_WORKLOADS, "node-1");
     let not_on_node = "unknown -> elsewhere:443".parse::<Query>().unwrap().inputs(&policy, &no_addresses);

@@ -4,7 +4,8 @@ use std::fs;
 
 use nova_audit::NetworkRecord;
 use nova_engine::explain::{ForecastVerdict, explain, forecast};
-use nova_engine::{LoadError, REGO};
+use nova_engine::path::CanonicalPath;
+use nova_engine::{Evaluator, LoadError, REGO};
 use serde_json::json;
 
 use super::{DENY_ALL, data, foreign, get, module, path};
@@ -15,6 +16,22 @@ fn constant(reason: &str, rule: &str) -> String {
     let decision =
         json!({"allow": reason == "rule", "audit": false, "rule_id": rule, "credential": "", "reason": reason});
     format!("package nova.authz\ndecision := {decision}")
+}
+
+#[test]
+fn foreign_policy_keeps_path_checks() {
+    let changed = format!("{REGO}\n# Any change can make the policy read paths.\n");
+    for (rego, is_verbatim) in [(REGO, true), (&changed, false), (&constant("rule", "api"), false)] {
+        let policy = foreign(&data(&[]), &[rego]).unwrap();
+        let plain = get("api.test", "/a");
+        assert_eq!(policy.forwards_verbatim(&plain, &Evaluator::new().decide(&policy, &plain)), is_verbatim);
+
+        for target in ["/a%2Fb", "/a/../b", "/%zz"] {
+            let bytes = target.as_bytes();
+            let path = CanonicalPath::parse(bytes).or_else(|error| CanonicalPath::substitute(bytes, error)).unwrap();
+            assert_eq!(Evaluator::new().decide(&policy, &plain.request("GET", &path)).allow, is_verbatim, "{target}");
+        }
+    }
 }
 
 #[test]

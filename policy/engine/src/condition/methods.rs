@@ -4,8 +4,9 @@ use nova_model::yaml::{Map, Reader};
 use serde_json::json;
 
 use super::{Block, Check, Condition, ConditionScope, Key, RuleEntry, StringSet, join, parse_string_set, set_contains};
+use crate::decision::DecisionReason;
 use crate::input::Input;
-use crate::method_guard::FORBIDDEN_METHODS;
+use crate::method_guard::{FORBIDDEN_METHODS, INVALID_OVERRIDE};
 
 const MAX_METHODS: usize = 64;
 
@@ -39,12 +40,14 @@ impl Condition for Methods {
     }
 
     fn holds(&self, rule: &RuleEntry, input: &Input) -> bool {
-        rule.l4
-            || allows(rule, input.method())
-                && input.method_override().is_none_or(|overridden| allows(rule, Some(overridden)))
+        let allows_override = input.method_override().is_none_or(|overridden| allows(rule, Some(overridden)));
+        accepts_override(rule, input) && (rule.l4 || allows(rule, input.method()) && allows_override)
     }
 
     fn checks(&self, rule: &RuleEntry, input: &Input) -> Vec<Check> {
+        if !accepts_override(rule, input) {
+            return vec![Check::new("method_override", "a valid override", input.method_override(), false)];
+        }
         if rule.l4 {
             return Vec::new();
         }
@@ -54,7 +57,16 @@ impl Condition for Methods {
         [check("method", input.method())].into_iter().chain(overridden).collect()
     }
 
+    fn denial_reason(&self, rules: &[&RuleEntry], input: &Input) -> Option<DecisionReason> {
+        let is_invalid = input.method_override() == Some(INVALID_OVERRIDE);
+        (is_invalid && !rules.iter().any(|rule| accepts_override(rule, input))).then_some(DecisionReason::Malformed)
+    }
+
     fn remedy(&self, input: &Input) -> Option<String> {
+        if input.method_override() == Some(INVALID_OVERRIDE) {
+            return Some("no `methods`, for the invalid method override".to_owned());
+        }
+
         input.method_override().map(|overridden| format!("{overridden} in the same `methods`, for the method override"))
     }
 
@@ -76,6 +88,12 @@ impl Condition for Methods {
 
 fn allows(rule: &RuleEntry, method: Option<&str>) -> bool {
     set_contains(&rule.methods, "*") || method.is_some_and(|method| set_contains(&rule.methods, method))
+}
+
+/// Returns whether any override of `input` is valid, or the rule restricts no method and so ignores it.
+fn accepts_override(rule: &RuleEntry, input: &Input) -> bool {
+    let allows_all = || rule.l4 || set_contains(&rule.methods, "*");
+    input.method_override() != Some(INVALID_OVERRIDE) || (rule.is_lenient() && !input.is_strict() && allows_all())
 }
 
 fn validate_method(text: &str) -> Result<(), &'static str> {

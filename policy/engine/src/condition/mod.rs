@@ -88,6 +88,10 @@ pub struct RuleEntry {
     /// match.
     #[serde(skip_serializing_if = "Not::not")]
     pub literal_paths: bool,
+    /// Set if the rule edits its requests, so that it needs a canonical target even if it restricts no path. A
+    /// credential, `mcp` and `refuses` imply this.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub strict: bool,
     /// Audit mode: mismatching requests are logged but allowed, unless another rule of the pair enforces.
     #[serde(skip_serializing_if = "Not::not")]
     pub audit: bool,
@@ -115,6 +119,14 @@ pub struct RuleEntry {
     /// Set if the rule is invalid. It grants nothing, but keeps its pair out of audit mode.
     #[serde(skip_serializing_if = "Not::not")]
     pub disabled: bool,
+}
+
+impl RuleEntry {
+    /// Returns whether only the rule's methods and paths depend on how a server interprets the request.
+    pub fn is_lenient(&self) -> bool {
+        let reads_request = !self.credential.is_empty() || self.mcp.is_some() || !self.refuses.is_empty();
+        !reads_request && !self.strict
+    }
 }
 
 /// A set of strings, encoded for Rego lookups as a map whose values are all `true`.

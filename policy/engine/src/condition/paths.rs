@@ -7,7 +7,7 @@ use super::{Block, Check, Condition, ConditionScope, DestinationKind, Key, RuleE
 use crate::decision::DecisionReason;
 use crate::input::Input;
 use crate::path::pattern::{PathPattern, segments_match};
-use crate::path::{Ambiguity, CanonicalPath};
+use crate::path::{Ambiguity, CanonicalPath, INVALID_PATH};
 
 /// Maximum number of paths per rule, whether listed or derived from gRPC services and methods.
 pub const MAX_PATHS: usize = 1024;
@@ -83,7 +83,7 @@ impl Condition for Paths {
     }
 
     fn holds(&self, rule: &RuleEntry, input: &Input) -> bool {
-        input.path().is_none_or(|path| rule.allows_ambiguities_in(path))
+        rule.accepts_target(input)
             && rule.matches_path(input.path())
             && input.alternate_paths().all(|path| rule.matches_path(Some(path)))
     }
@@ -94,6 +94,14 @@ impl Condition for Paths {
             let check = |name, path| Check::new(name, rule.format_paths(), path, rule.matches_path(path));
             checks.push(check("path", input.path()));
             checks.extend(input.alternate_paths().map(|path| check("path_as_read", Some(path))));
+        }
+
+        if rule.forwards_verbatim(input) {
+            return checks;
+        }
+
+        if input.path() == Some(INVALID_PATH) {
+            checks.push(Check::new("target", "a valid target", Some("an invalid one"), false));
         }
 
         for ambiguity in Ambiguity::all_in(input.path().unwrap_or_default()) {
@@ -114,8 +122,11 @@ impl Condition for Paths {
     /// precedence over other mismatches.
     fn denial_reason(&self, rules: &[&RuleEntry], input: &Input) -> Option<DecisionReason> {
         let path = input.path()?;
-        if rules.iter().any(|rule| rule.allows_ambiguities_in(path)) {
+        if rules.iter().any(|rule| rule.accepts_target(input)) {
             return None;
+        }
+        if path == INVALID_PATH {
+            return Some(DecisionReason::BadPath);
         }
         let is_allowed = |ambiguity: &Ambiguity| rules.iter().any(|rule| rule.allows_ambiguity(*ambiguity));
         let disallowed = Ambiguity::all_in(path).find(|ambiguity| !is_allowed(ambiguity));
@@ -183,9 +194,21 @@ impl RuleEntry {
         }
     }
 
-    /// Returns whether the rule allows every ambiguity in `path`.
-    fn allows_ambiguities_in(&self, path: &str) -> bool {
-        Ambiguity::all_in(path).all(|ambiguity| self.allows_ambiguity(ambiguity))
+    /// Returns whether the rule restricts no path, so that it matches any target and leaves it as the client sent it.
+    pub(crate) fn forwards_verbatim(&self, input: &Input) -> bool {
+        self.accepts_any_target() && !input.is_strict()
+    }
+
+    /// Returns whether the rule forwards every target verbatim, provided that the bundle has no other Rego.
+    pub fn accepts_any_target(&self) -> bool {
+        self.is_lenient() && (self.l4 || self.prefix.iter().any(|prefix| prefix == "/"))
+    }
+
+    /// Returns whether the rule allows everything that is ambiguous or invalid about the target of `input`.
+    fn accepts_target(&self, input: &Input) -> bool {
+        let path = input.path().unwrap_or_default();
+        let has_options = Ambiguity::all_in(path).all(|ambiguity| self.allows_ambiguity(ambiguity));
+        (has_options && path != INVALID_PATH) || self.forwards_verbatim(input)
     }
 
     /// Returns whether a pattern matches `path`, ignoring ambiguities. Rules without an `http` block match every path.

@@ -29,7 +29,7 @@ impl Evaluator {
     pub fn decide(&mut self, policy: &Policy, input: &Input) -> Decision {
         let rekeyed = with_full_name(policy, input);
         let input = rekeyed.as_ref().unwrap_or(input);
-        let decision = self.run_engine(policy, input);
+        let decision = self.run_engine(policy, input, !policy.loaded.is_built_in);
 
         match &mut self.cached {
             Some(cached) => cached.site.narrow(policy.data(), input, decision),
@@ -41,7 +41,7 @@ impl Evaluator {
     /// Evaluates `input` without the site modules, which the test vectors do not cover.
     pub(super) fn decide_by_engine(&mut self, policy: &Policy, input: &Input) -> Decision {
         let rekeyed = with_full_name(policy, input);
-        self.run_engine(policy, rekeyed.as_ref().unwrap_or(input))
+        self.run_engine(policy, rekeyed.as_ref().unwrap_or(input), false)
     }
 
     /// Evaluates arbitrary JSON and returns the raw result, or `None` on failure. Used to compare engines.
@@ -56,11 +56,11 @@ impl Evaluator {
         }
     }
 
-    fn run_engine(&mut self, policy: &Policy, input: &Input) -> Decision {
+    fn run_engine(&mut self, policy: &Policy, input: &Input, is_strict: bool) -> Decision {
         let result = self.run(policy, |instance| instance.decide(input));
         let decision = result.and_then(Decision::validate_engine_output);
         let decision = decision.unwrap_or_else(|| Decision::deny(DecisionReason::EngineError));
-        reference::enforce_condition_denials(decision, policy.data(), input)
+        reference::enforce_condition_denials(decision, policy.data(), input, is_strict)
     }
 
     fn run<T>(&mut self, policy: &Policy, evaluate: impl FnOnce(&mut dyn EngineInstance) -> Option<T>) -> Option<T> {

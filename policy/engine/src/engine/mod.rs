@@ -29,7 +29,6 @@ pub use rego::RegoEngine;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::REGO;
 pub use crate::WASM_FILE;
 use crate::data::{EgressTarget, NodeData, SCHEMA};
 use crate::decision::{Decision, DecisionReason};
@@ -37,6 +36,7 @@ use crate::fold::{LiteralIndex, PathKeyEncoder};
 use crate::input::Input;
 use crate::modules::{self, RefusedFunctionError};
 use crate::site::{SiteModuleError, SitePolicy};
+use crate::{REGO, reference};
 
 /// Time limit for one decision, after which it is denied.
 ///
@@ -96,6 +96,8 @@ struct LoadedBundle {
     vectors: Vec<TestVector>,
     site: SitePolicy,
     has_custom_rego: bool,
+    /// See [`modules::has_only_built_in`].
+    is_built_in: bool,
 }
 
 /// An error loading or self-testing a verified bundle.
@@ -225,6 +227,7 @@ impl Policy {
 
         let mut modules = bundle.modules().to_vec();
         let has_custom_rego = !modules::is_built_in(&modules);
+        let is_built_in = modules::has_only_built_in(&bundle);
         data.site_modules = modules::take_site_modules(&mut modules);
         let site = load_site_modules(&data)?;
 
@@ -236,11 +239,21 @@ impl Policy {
             None => Box::new(rego::RegoEngine::new(&modules, &text)?),
         };
 
-        let literals = LiteralIndex::new(&bundle, &data).map(Arc::new);
+        let literals = is_built_in.then(|| Arc::new(LiteralIndex::new(&data)));
         let sha256 = bundle.sha256().to_owned();
         let revision = bundle.manifest().revision.clone();
-        let loaded =
-            LoadedBundle { revision, serial, expires, sha256, data, external_cas, vectors, site, has_custom_rego };
+        let loaded = LoadedBundle {
+            revision,
+            serial,
+            expires,
+            sha256,
+            data,
+            external_cas,
+            vectors,
+            site,
+            has_custom_rego,
+            is_built_in,
+        };
         let policy = Self { loaded: Arc::new(loaded), pool: Arc::new(InstancePool::new(engine)), literals };
 
         // Detect an engine that cannot start now, rather than on the first request.
@@ -263,6 +276,7 @@ impl Policy {
             external_cas: decode_cas(&data)?,
             site: load_site_modules(&data)?,
             has_custom_rego: !data.site_modules.is_empty(),
+            is_built_in: data.site_modules.is_empty(),
             data,
             vectors,
         };
@@ -337,6 +351,12 @@ impl Policy {
     /// Returns whether the bundle has other Rego than [`REGO`], so that its rules alone do not predict a decision.
     pub(crate) fn has_custom_rego(&self) -> bool {
         self.loaded.has_custom_rego
+    }
+
+    /// Returns whether the request `input`, which `decision` allows, keeps its target as the client sent it.
+    pub fn forwards_verbatim(&self, input: &Input, decision: &Decision) -> bool {
+        let rule = reference::deciding_rule(self.data(), input, decision);
+        self.loaded.is_built_in && rule.is_some_and(|rule| rule.forwards_verbatim(input))
     }
 
     /// Returns the encoder for all inputs that [differ from `request` only in their path](Input::except_path). Those

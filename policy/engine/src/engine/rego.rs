@@ -457,7 +457,7 @@ mod tests {
         let mut instance = instance_with_prefixes(100);
         instance.pair(&get([10; 4], "/")).unwrap();
 
-        instance.vm.set_max_instructions(200);
+        instance.vm.set_max_instructions(220);
         assert_eq!(&*instance.decide(&get([10; 4], "/a99/1")).unwrap().rule_id, "r99");
         assert!(!instance.decide(&get([10; 4], "/b/1")).unwrap().allow);
     }

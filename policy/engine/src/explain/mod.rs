@@ -17,7 +17,7 @@ use crate::data::{NodeData, bare_name};
 use crate::decision::{Decision, DecisionReason};
 use crate::engine::Policy;
 use crate::input::Input;
-use crate::path::Ambiguity;
+use crate::path::{Ambiguity, INVALID_PATH};
 use crate::{reference, suggest};
 
 /// Maximum number of rules in an explanation.
@@ -64,8 +64,9 @@ pub fn explain(policy: &Policy, input: &Input) -> Explanation {
     let data = policy.data();
     let candidates = reference::candidates(data, input);
     let decision = policy.preview(input);
+    let checked = reference::under_site_modules(data, input);
     let mut rules: Vec<RuleEvaluation> =
-        lookups::collect(data, input).values().map(|lookups| evaluate_rule(lookups, input)).collect();
+        lookups::collect(data, input).values().map(|lookups| evaluate_rule(lookups, &checked)).collect();
     rules.sort_by_key(|rule| (!rule.candidate, rule.rank));
     let omitted = rules.len().saturating_sub(MAX_RULES);
     rules.truncate(MAX_RULES);
@@ -223,6 +224,10 @@ fn denial_hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
                 suggestion.map(|suggestion| format!(", or did you mean {suggestion}?")).unwrap_or_default();
             format!("no rule from {caller} to port {port} of {workload}: add one{suggestion}")
         }
+        (Reason::L7Mismatch, _) if has_no_canonical_path(input) => {
+            let method = input.method().unwrap_or("the method");
+            format!("the target has no canonical form, so {method} needs a rule for all paths, or one with `literal_paths`")
+        }
         (Reason::L7Mismatch, _) => {
             let method = input.method().unwrap_or("the method");
             let path = input.path().unwrap_or("the path");
@@ -238,7 +243,7 @@ fn denial_hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
             let options = options.join(" and ");
             let descriptions = descriptions.join(" and ");
             format!(
-                "a rule for this pair must have an http block with {options}; all others deny {descriptions} in paths"
+                "a rule for this pair must have an http block with {options}, or restrict no path; all others deny {descriptions}"
             )
         }
         (Reason::NeedsMcpMessage, _) => {
@@ -254,10 +259,19 @@ fn denial_hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
             format!("the ceiling {name} forbids {}, so no rule can allow it", format_destination(input))
         }
         (Reason::BadPath, _) => {
-            "the path is not canonical; a rule for an object store needs `literal_paths: true`".to_owned()
+            "the target has no canonical form: only a rule without `paths`, a credential, a filter or tools forwards it, \
+             or one for an object store with `literal_paths: true`".to_owned()
+        }
+        (Reason::Malformed, _) => {
+            "the method override is invalid: only a rule without `methods`, a credential, a filter or tools ignores it".to_owned()
         }
         (Reason::NeedsOpaqueGrant, Direction::Egress) => hints::tls_hint(data, input),
         (Reason::NeedsOpaqueGrant, _) => "an opaque stream needs a rule for this pair without an http block".to_owned(),
         _ => String::new(),
     }
+}
+
+/// Returns whether no pattern of an ordinary rule can match the path of `input`.
+fn has_no_canonical_path(input: &Input) -> bool {
+    input.path() == Some(INVALID_PATH) || reference::has_literal_path(input)
 }

@@ -21,12 +21,11 @@ use std::sync::Arc;
 
 use foldhash::fast::RandomState;
 use nova_audit::Direction;
-use nova_bundle::VerifiedBundle;
 
 use crate::data::{NodeData, RuleEntry};
 use crate::input::Input;
 use crate::path::Ambiguity;
-use crate::{WASM, WASM_FILE, modules, reference};
+use crate::reference;
 
 /// Replaces an ID in a key. No path contains it, because it starts the query.
 const ID_PLACEHOLDER: u8 = b'?';
@@ -76,15 +75,8 @@ impl PathKeyEncoder {
 }
 
 impl LiteralIndex {
-    /// Indexes the `data` of `bundle`. Returns `None` if the bundle has site modules, or other Rego or Wasm than this
-    /// release, since those can read a path in any way.
-    pub(crate) fn new(bundle: &VerifiedBundle, data: &NodeData) -> Option<Self> {
-        let has_other_rego = !modules::is_built_in(bundle.modules());
-        let has_other_wasm = bundle.files().get(WASM_FILE).is_some_and(|wasm| wasm[..] != *WASM);
-        if has_other_rego || has_other_wasm {
-            return None;
-        }
-
+    /// Indexes `data`. This is valid only for the built-in policy, without site modules.
+    pub(crate) fn new(data: &NodeData) -> Self {
         let mut index = Self { egress: BTreeMap::new(), ingress: BTreeMap::new() };
         for (subject, table) in &data.egress {
             let rules = table.rules().chain(table.groups.values().flatten());
@@ -96,7 +88,7 @@ impl LiteralIndex {
             index.ingress.insert(subject.clone(), ports.collect());
         }
 
-        Some(index)
+        index
     }
 
     /// Returns the encoder for `request`, or `None` if its path must stay whole.

@@ -1,13 +1,13 @@
 //! Which paths are folded. The tests of the supervisor's decision cache compare the resulting decisions.
 
-use nova_bundle::{Claims, KeyPair, SigningKey};
+use nova_bundle::{Claims, KeyPair, SigningKey, VerifiedBundle};
 use nova_model::host::Host;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::REGO;
 use crate::input::Peer;
 use crate::path::CanonicalPath;
+use crate::{REGO, WASM, WASM_FILE, modules};
 
 /// Returns a bundle with the built-in Rego, to which `files` are added.
 fn bundle(files: &[(&str, &[u8])]) -> VerifiedBundle {
@@ -29,7 +29,7 @@ fn key(tables: Value, connection: &Input, path: &str) -> String {
     let data = serde_json::from_value(data).unwrap();
 
     let path = CanonicalPath::literal(path.as_bytes()).or(CanonicalPath::parse(path.as_bytes()).ok()).unwrap();
-    let index = LiteralIndex::new(&bundle(&[]), &data).unwrap();
+    let index = LiteralIndex::new(&data);
     let encoder = index.encoder(&data, &connection.request("GET", &path)).unwrap_or_default();
 
     let mut key = Vec::new();
@@ -113,7 +113,7 @@ fn finds_literals_in_every_table() {
 
 #[test]
 fn foreign_policy_disables_folding() {
-    let folds = |name, content: &[u8]| LiteralIndex::new(&bundle(&[(name, content)]), &NodeData::default()).is_some();
+    let folds = |name, content: &[u8]| modules::has_only_built_in(&bundle(&[(name, content)]));
 
     assert!(folds(WASM_FILE, WASM));
     assert!(!folds(WASM_FILE, b"\0asm\x01\0\0\0"));

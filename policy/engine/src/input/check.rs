@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer};
 use thiserror::Error;
 
 use super::{Fields, Input, is_local_ca};
-use crate::path::{CanonicalPath, PathError};
+use crate::path::{CanonicalPath, INVALID_PATH, PathError};
 
 /// An error validating a deserialized input.
 #[derive(Debug, Error)]
@@ -155,6 +155,10 @@ pub(super) fn sorted_names(names: impl IntoIterator<Item = Arc<str>>) -> Option<
 fn parse_path(text: &str) -> Result<CanonicalPath, InputError> {
     if text == "*" {
         return Ok(CanonicalPath::asterisk());
+    }
+
+    if text == INVALID_PATH {
+        return Ok(CanonicalPath::invalid());
     }
 
     let literal = CanonicalPath::literal(text.as_bytes());

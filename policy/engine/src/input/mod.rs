@@ -130,6 +130,9 @@ struct Fields {
     mcp_tool: Option<Arc<str>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     carries: Option<Arc<BTreeSet<FilteredContent>>>,
+    /// See [`Input::to_strict`].
+    #[serde(skip)]
+    is_strict: bool,
     #[serde(skip)]
     hash: CachedHash,
 }
@@ -324,6 +327,15 @@ impl Input {
         self.modify(|fields| _ = Arc::make_mut(fields.carries.get_or_insert_default()).insert(content))
     }
 
+    /// Returns a copy for which the conditions treat every rule as [`strict`](crate::data::RuleEntry::strict).
+    pub(crate) fn to_strict(&self) -> Self {
+        self.clone().modify(|fields| fields.is_strict = true)
+    }
+
+    pub(crate) fn is_strict(&self) -> bool {
+        self.0.is_strict
+    }
+
     pub(crate) fn with_method(self, method: &str) -> Self {
         self.modify(|fields| fields.method = Some(method.into()))
     }
@@ -376,7 +388,7 @@ impl Input {
         let Fields {
             direction, phase, source, target, port, peer, peer_ca, peer_dns, peer_cn, peer_pod, src_ip, jwt, dest_host,
             dest_port, icmp, protocol, method, method_override, readings, upgrade, mcp_method, mcp_tool, carries,
-            path: _, hash: _,
+            path: _, is_strict: _, hash: _,
         } = &self.0;
 
         let egress = (source, dest_host, dest_port, icmp, protocol);
@@ -627,6 +639,7 @@ impl Fields {
             mcp_method: None,
             mcp_tool: None,
             carries: None,
+            is_strict: false,
             hash: CachedHash::default(),
         }
     }

@@ -3,13 +3,13 @@
 mod builtins;
 mod complexity;
 
-use nova_bundle::{BundleError, Manifest};
+use nova_bundle::{BundleError, Manifest, VerifiedBundle};
 
 pub use self::builtins::RefusedFunctionError;
 pub(crate) use self::builtins::{is_impure, is_refused_in_site};
 pub(crate) use self::complexity::ComplexityBudget;
-use crate::REGO;
 use crate::data::SiteSources;
+use crate::{REGO, WASM, WASM_FILE};
 
 /// The directory of a bundle into which `nova-policy` writes site modules.
 pub const SITE_DIR: &str = "nova/site/";
@@ -23,6 +23,13 @@ const BUILT_IN_PACKAGE: &str = "nova/authz";
 /// Returns whether `modules` consists of [`REGO`] alone.
 pub(crate) fn is_built_in(modules: &[(String, String)]) -> bool {
     matches!(modules, [(_, text)] if text == REGO)
+}
+
+/// Returns whether `bundle` has only the Rego and the Wasm of this release, and no site modules. Any other policy can
+/// read a request in any way.
+pub(crate) fn has_only_built_in(bundle: &VerifiedBundle) -> bool {
+    let has_other_wasm = bundle.files().get(WASM_FILE).is_some_and(|wasm| wasm[..] != *WASM);
+    is_built_in(bundle.modules()) && !has_other_wasm
 }
 
 /// Parses every module and checks its package against the manifest's roots.

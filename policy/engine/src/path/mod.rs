@@ -9,6 +9,9 @@
 //!
 //! Object stores are the exception: they treat the path as an opaque key. [`CanonicalPath::literal`] keeps such a path
 //! intact, and only a rule with `literal_paths` matches it.
+//!
+//! No interpretation can defeat a rule that restricts no path. It matches all of these and [`INVALID_PATH`], and its
+//! requests keep their target as the client sent it.
 
 mod ambiguity;
 mod error_position;
@@ -27,7 +30,11 @@ pub const MAX_PATH_LEN: usize = 8 * 1024;
 /// Maximum query length in bytes. The query is forwarded but never matched.
 pub const MAX_QUERY_LEN: usize = 32 * 1024;
 
-/// An invalid request target. Every variant results in a 400 response.
+/// The path that the policy sees for a target that has neither a canonical nor a literal form. No valid target
+/// has this path.
+pub const INVALID_PATH: &str = "/<invalid>";
+
+/// The reason why a request target has no canonical form. It gets a 400 response, unless a rule restricts no path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum PathError {
     /// The target is not in origin form: it is empty or lacks the leading `/`.
@@ -194,6 +201,23 @@ impl CanonicalPath {
 
         let alternates = AlternatePaths::from([(Ambiguity::Literal.option(), Vec::new())]);
         Some(Self { text: text.into(), path_len, alternates: Some(Arc::new(alternates)) })
+    }
+
+    /// Returns the path that the policy sees for a target that [`Self::parse`] rejects: the literal one if there is one,
+    /// and otherwise [`INVALID_PATH`].
+    ///
+    /// # Errors
+    /// Returns `error`, the result of `parse`, if no rule can allow the target.
+    pub fn substitute(target: &[u8], error: PathError) -> Result<Self, PathError> {
+        if target.first() != Some(&b'/') || target.contains(&b'#') {
+            return Err(error);
+        }
+
+        Ok(Self::literal(target).unwrap_or_else(Self::invalid))
+    }
+
+    pub(crate) fn invalid() -> Self {
+        Self { text: INVALID_PATH.into(), path_len: INVALID_PATH.len(), alternates: None }
     }
 
     /// Returns the asterisk-form target of `OPTIONS *`, which only matches rules that list `*` explicitly.

@@ -3,9 +3,8 @@
 use http::{HeaderValue, Method, Uri, Version, header};
 use nova_audit::Reason;
 use nova_engine::input::{Input, McpMessage};
-use nova_engine::method_guard;
 use nova_engine::path::CanonicalPath;
-use nova_framing::{MessageLimits, RejectionDiagnostic, escape_target};
+use nova_framing::{MessageLimits, RejectionDiagnostic};
 
 use crate::audit::Record;
 use crate::conn::HttpLimits;
@@ -31,19 +30,6 @@ pub(crate) fn check_fields(
     nova_framing::check_request(head, limits).map_err(|rejection| {
         record.set_detail(rejection.detail());
         record.set_fault(RejectionDiagnostic::for_fields(rejection, head, limits).text);
-        Reason::Malformed
-    })
-}
-
-/// Returns the method that a header or query parameter asks the server to execute instead of the request's own.
-///
-/// # Errors
-/// Returns [`Reason::Malformed`] if the override is ambiguous or invalid.
-pub(crate) fn method_override(head: &impl RequestParts, record: &mut Record) -> Result<Option<&'static str>, Reason> {
-    let values = headers::method_overrides(head.headers());
-    let query = head.uri().query().unwrap_or_default();
-    method_guard::method_override(head.method().as_str(), values, query).map_err(|error| {
-        record.set_fault(error.to_string());
         Reason::Malformed
     })
 }
@@ -108,26 +94,10 @@ pub(crate) fn scheme_uses_tls(uri: &Uri, is_websocket: bool) -> Option<bool> {
     supported.iter().find(|(name, _)| name.eq_ignore_ascii_case(scheme)).map(|(_, tls)| *tls)
 }
 
-/// Rewrites the request with its canonical authority and path, in HTTP/1.1 form. The dialer converts it to the
+/// Rewrites the request with its canonical authority and with `target`, in HTTP/1.1 form. The dialer converts it to the
 /// upstream's version.
-///
-/// # Errors
-/// Returns [`Reason::BadPath`] if the path is not a valid URI.
-pub(crate) fn rewrite_target(
-    head: &mut impl RequestParts,
-    authority: &HeaderValue,
-    path: &CanonicalPath,
-) -> Result<(), Reason> {
+pub(crate) fn rewrite_target(head: &mut impl RequestParts, authority: &HeaderValue, target: Uri) {
     head.headers_mut().set(header::HOST, authority);
     head.set_http11();
-
-    let uri = head.uri_mut();
-    match uri.path_and_query().filter(|target| target.as_str() == path.path_and_query()) {
-        Some(_) if uri.authority().is_none() && uri.scheme().is_none() => {}
-        // `as_str` also returns "/" for an empty path.
-        Some(target) if target.as_str() != "/" => *uri = target.clone().into(),
-        _ => *uri = Uri::try_from(&*escape_target(path.path_and_query())).map_err(|_| Reason::BadPath)?,
-    }
-
-    Ok(())
+    *head.uri_mut() = target;
 }

@@ -59,8 +59,8 @@ pub(crate) use self::call::{CallState, NoResponseError};
 pub(crate) use self::graceful::drain_grace_period;
 pub(crate) use self::h1::serve as serve_http1;
 pub(crate) use self::head::{
-    await_continue, body_rules, check_fields, forwards_expectation, is_grpc_call, is_websocket_upgrade,
-    method_override, request_input, rewrite_target, scheme_uses_tls,
+    await_continue, body_rules, check_fields, forwards_expectation, is_grpc_call, is_websocket_upgrade, request_input,
+    rewrite_target, scheme_uses_tls,
 };
 pub(crate) use self::mcp::DeferredRequest;
 

@@ -108,6 +108,49 @@ fn upgrades_only_matching_requests() {
 }
 
 #[test]
+#[ignore = "needs root (ports 80 and 443)"]
+fn ambiguous_request_keeps_tls() {
+    // These rules accept what is ambiguous about the requests, but do not allow them.
+    let others = ["{methods: [PATCH]}", "{paths: [/public]}"].map(|http| {
+        let to = format!("{{external: {HOST}, port: 443, ca: web-ca, addresses: [NET.81/32]}}");
+        format!("- {{id: other, tenant: t, from: {{workload: x}}, to: {to}, http: {http}}}\n")
+    });
+
+    for other in ["", &others[0], &others[1]] {
+        let rules = rules(&format!(
+            "{other}- {{id: any, tenant: t, from: {{workload: x}}, to: {{external: '*', port: 80}}}}\n"
+        ));
+        let node =
+            Node::start_with(NodeOptions { rules, ..plan() }.edit_rule("to-bearer", json!({"to": {"port": 443}})));
+        let plain = Upstream::http(&node.addr(81, 80));
+
+        for target in ["/v1/a%2Fb", "/v1/a%5Cb", "/v1/a?q=é", "/v1/a?_method=PURGE"] {
+            let response = node.send_egress(format!("GET http://{HOST}{target} HTTP/1.1\r\nHost: {HOST}\r\n\r\n"));
+            assert!([400, 403].contains(&response.status), "{other}{target}: {response:?}");
+        }
+        assert_eq!(plain.accepted(), 0);
+    }
+}
+
+#[test]
+#[ignore = "needs root (ports 80 and 443)"]
+fn ambiguous_request_keeps_tls_under_wildcard() {
+    let rules = rules(
+        "- {id: any-plain, tenant: t, from: {workload: x}, to: {external: '*', port: 80}}\n\
+         - {id: any-secure, tenant: t, from: {workload: x}, to: {external: '*', port: 443}}\n",
+    );
+    let node = start_with_roots(NodeOptions { rules, ..plan() }.edit_rule("to-bearer", json!({"to": {"port": 443}})));
+    let plain = Upstream::http(&node.addr(81, 80));
+    let secure = Upstream::https(&node.addr(81, 443), &issue_cert(&node.ca, "spiffe://web/api", HOST));
+
+    for target in ["/v1/a%2Fb", "/v1/50%", "/v1/a?q=é", "/v1/a?_method=PURGE"] {
+        let response = node.send_egress(format!("GET http://{HOST}{target} HTTP/1.1\r\nHost: {HOST}\r\n\r\n"));
+        assert_eq!((response.status, plain.accepted()), (200, 0), "{target}");
+    }
+    assert!(!secure.received().concat().contains(BEARER));
+}
+
+#[test]
 #[ignore = "needs root (port 443)"]
 fn upgrade_survives_passthrough_rule() {
     // In the second case, the passthrough rule is the preferred one.

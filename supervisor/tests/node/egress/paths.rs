@@ -10,6 +10,7 @@ use nova_testkit::{
     wait_until,
 };
 use rustls::{ClientConnection, ServerConnection, StreamOwned};
+use serde_json::json;
 
 use crate::credentials::support::is_egress_request;
 
@@ -91,7 +92,8 @@ fn never_dials_denied_destination() {
 
 #[test]
 fn rejects_invalid_proxy_requests() {
-    let node = Node::start();
+    let node =
+        Node::start_with(NodeOptions::default().edit_rule("x-to-plain", json!({"http": {"paths": ["/", "/a/**"]}})));
     let upstream = node.plain_upstream();
 
     for (request, status) in [
@@ -296,7 +298,8 @@ fn rejects_app_tls_under_http_rules() {
 
 #[test]
 fn authorizes_each_request_in_tunnel() {
-    let node = Node::start();
+    let node =
+        Node::start_with(NodeOptions::default().edit_rule("x-to-plain", json!({"http": {"paths": ["/a", "/a/**"]}})));
     let upstream = node.plain_upstream();
     for mode in ["connect", "socks"] {
         let mut link = node.connect_proxy(POD_X);

@@ -28,7 +28,7 @@ fn adds_root_path_to_empty_target() {
     let node = Node::start();
     let _upstream = Upstream::start(&node.addr(80, 8080), echo_target_http1);
     for (sent, expected) in
-        [("?q=1", "/?q=1"), ("?", "/?"), ("", "/"), ("?a=/./b|\"c\"", "/?a=/./b|\"c\""), ("/.?a", "/?a")]
+        [("?q=1", "/?q=1"), ("?", "/?"), ("", "/"), ("?a=/./b|\"c\"", "/?a=/./b|\"c\""), ("/.?a", "/.?a")]
     {
         assert_eq!(forwarded_target(&node, &format!("http://plain.test:8080{sent}")), expected);
     }

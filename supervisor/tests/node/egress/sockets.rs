@@ -1,7 +1,8 @@
 //! The guest's egress Unix sockets, driven with the hello kinds that the relay sends for them.
 
 use nova_testkit::http::h2::{H2Conn, H2Response};
-use nova_testkit::{GuestStream, Node, POD_X, boot_token};
+use nova_testkit::{GuestStream, Node, NodeOptions, POD_X, boot_token};
+use serde_json::json;
 
 /// Opens a link with the hello of the egress proxy socket.
 fn connect_egress_socket(node: &Node) -> GuestStream {
@@ -10,7 +11,7 @@ fn connect_egress_socket(node: &Node) -> GuestStream {
 
 #[test]
 fn proxies_over_egress_socket() {
-    let node = Node::start();
+    let node = Node::start_with(NodeOptions::default().edit_rule("x-to-plain", json!({"http": {"paths": ["/v1/**"]}})));
     let upstream = node.plain_upstream();
 
     let mut link = connect_egress_socket(&node);

@@ -126,7 +126,7 @@ fn prevents_audit_log_injection() {
 fn audits_peer_of_unparsable_request() {
     let fixture = Fixture::start();
     let malformed = [
-        get("/v1/orders/../x", ""),
+        get("/v1/orders/x#y", ""),
         get_order("X : y\r\n"),
         "\0\r\n\r\n".to_owned(),
         ORDER_REQUEST.replace("nova", "nova:0"),

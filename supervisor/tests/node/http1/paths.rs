@@ -51,17 +51,11 @@ const AMBIGUOUS_PATHS: &[&str] = &[
 ];
 
 #[test]
-fn rejects_ambiguous_path_before_policy() {
+fn rejects_ambiguous_path_under_narrow_rule() {
     let fixture = Fixture::start();
     let cases: Vec<_> = AMBIGUOUS_PATHS.iter().map(|path| get(path, "")).collect();
     fixture.assert_denies(400, &cases);
-    let records = fixture.node.expect_records(cases.len(), &[("kind", "request"), ("reason", "bad_path")]);
-
-    // Policy was not evaluated, and the invalid path does not appear in the audit log.
-    assert!(
-        records.iter().all(|record| decision_input(record).is_null() && record["path"] == "unparsed"),
-        "{records:#?}"
-    );
+    fixture.node.expect_records(cases.len(), &[("kind", "request"), ("verdict", "deny"), ("reason", "bad_path")]);
 }
 
 /// Starts a fixture with `change` applied to the rules for requests to service-a.

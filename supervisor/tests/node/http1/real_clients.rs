@@ -215,7 +215,7 @@ fn preserves_query_bytes() {
     }
 
     fixture.app().take_requests();
-    let targets: [&[u8]; 6] = [b"?a#b", b"?a b", b"?a\tb", b"?a\x7f", b"?caf\xc3\xa9", b"?\xc2\xa2"];
+    let targets: [&[u8]; 6] = [b"?a#b", b"?a b", b"?a\tb", b"?a\x7f", b"?caf\xe9", b"?\xc2\xa0"];
     fixture.assert_malformed(
         &targets.map(|query| [b"GET /v1/orders/42", query, b" HTTP/1.1\r\n", HOST.as_bytes(), b"\r\n"].concat()),
     );
@@ -377,7 +377,7 @@ fn reports_fault_to_client_and_audit_log() {
             "head_too_large",
             &["65536", "Cookie"],
         ),
-        (get("/v1/orders/caf\u{e9}", ""), "non_ascii", &["request line", "0xC3", "character 19"]),
+        (get("/v1/orders/caf\u{85}", ""), "non_ascii", &["request line", "0xC2", "character 19"]),
         (get("/v1/orders/42#SECRET", ""), "fragment_in_target", &["#", "character 18"]),
         ("GET /v1/orders/42 HTTP/1.1\r\n\r\n".into(), "missing_host", &["Host"]),
         (get("/v1/orders/a/../b", ""), "dot_segment", &["path", "character 14"]),

@@ -220,7 +220,7 @@ fn reports_fault_in_response_and_audit() {
             &[("upgrade-insecure-requests", "1"), ("te", "trailers"), ("host", "a"), ("host", "a")],
             &["Host"],
         ),
-        ("/v1/orders/1/../SECRET", &[], &["path", "character 14"]),
+        ("/v1/orders/1/../2?SECRET", &[], &["path", "character 14"]),
         ("/v1/orders/1?_method=SECRET", &[], &["_method"]),
     ];
 

@@ -197,8 +197,8 @@ fn literal_paths_need_rule_option() {
     let record = node.wait_for_record(|record| record["path"] == "/bucket/a/../b");
     assert_eq!(decision_input(&record)["path"], "/bucket/a/../b");
 
-    for target in ["/other/../bucket/a", "/bucket/a%00b", "/bucket/a\\b"] {
-        assert_eq!(node.send_egress(plain_request("GET", target, "")).status, 400, "{target}");
+    for (target, status) in [("/other/../bucket/a", 403), ("/bucket/a%00b", 400), ("/bucket/a\\b", 400)] {
+        assert_eq!(node.send_egress(plain_request("GET", target, "")).status, status, "{target}");
     }
 
     assert_eq!(node.send_egress(plain_request("TRACE", "/bucket/a%5Cb", "")).status, 400);

@@ -159,12 +159,13 @@ fn trace_omits_request_data() {
     const SECRET: &str = "client-secret-5d17c3";
     let node = start_with_json("trace", NodeOptions::default());
     let fields = format!("Authorization: Bearer {SECRET}\r\nCookie: id={SECRET}\r\n");
-    // Allowed on both sides, denied, undeliverable, and three kinds of malformed request.
+    // Allowed on both sides, denied, two undeliverable ones, and three kinds of malformed request.
     for (target, extra_field, status) in [
         ("service-a.t.nova:8443/v1/orders/1", String::new(), 200),
         ("service-a.t.nova:8443/admin", String::new(), 403),
         ("plain.test:8080/", String::new(), 502),
-        ("plain.test:8080/%zz", String::new(), 400),
+        ("plain.test:8080/%zz", String::new(), 502),
+        ("service-a.t.nova:8443/%zz", String::new(), 400),
         ("plain.test:8080/", format!("X-Key: {SECRET}\0\r\n"), 400),
         (&format!("user:{SECRET}@plain.test:8080/"), String::new(), 400),
     ] {

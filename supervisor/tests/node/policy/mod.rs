@@ -7,6 +7,7 @@ mod no_policy;
 mod revisions;
 mod site;
 mod tenants;
+mod verbatim;
 mod wasm;
 
 use std::io::{Read, Write};

@@ -500,12 +500,12 @@ fn explain_rejects_forbidden_methods() {
     let fixture = AdminFixture::start();
     fixture.publish(5, ONLY_A);
 
-    let calls = ["x -> service-a TRACE /v1/orders/1", "x -> service-a GET /v1/orders/1?_method=TRACE"];
-    for call in calls {
-        let output = fixture.cli(&["explain", call]);
-        assert_eq!(output.status.code(), Some(2), "{call}");
-        assert!(stderr_text(&output).contains("regardless of the rules"), "{}", stderr_text(&output));
-    }
+    let output = fixture.cli(&["explain", "x -> service-a TRACE /v1/orders/1"]);
+    assert_eq!(output.status.code(), Some(2));
+    assert!(stderr_text(&output).contains("regardless of the rules"), "{}", stderr_text(&output));
+
+    let output = fixture.cli(&["explain", "x -> service-a GET /v1/orders/1?_method=TRACE"]);
+    assert!(stdout_text(&output).contains("deny (malformed)"), "{}", stdout_text(&output));
 
     let options = ["--direction", "egress", "--source", "x", "--dest-host", "service-a.t.nova", "--dest-port", "443"];
     let output = fixture.cli(&[&["explain"][..], &options, &["--method", "TRACE", "--path", "/v1/orders/1"]].concat());

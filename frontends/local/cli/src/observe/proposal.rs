@@ -6,6 +6,7 @@ use anyhow::{Context, bail, ensure};
 use nova_audit::{DetailCode, Direction, Reason};
 use nova_daemon::audit::LogReader;
 use nova_engine::input::Input;
+use nova_engine::method_guard::INVALID_OVERRIDE;
 use nova_engine::path::Ambiguity;
 use nova_engine::path::pattern::PathPattern;
 use nova_local::rules::plan::with_ports;
@@ -316,6 +317,10 @@ fn copy_request(grant: &mut Grant, input: &Input) -> anyhow::Result<()> {
     let is_literal = method.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'-');
     ensure!(is_literal, "the method cannot be written as an exact grant");
 
+    ensure!(
+        input.method_override() != Some(INVALID_OVERRIDE),
+        "its method override is invalid, so it needs a grant for all methods"
+    );
     if let Some(other) = input.method_override()
         && other != method
     {

@@ -84,7 +84,8 @@ fn explains_and_allows_selected_denial() {
 
     // The supervisor rejects most of these in a request, so the record is also written to a log directly.
     let hostile = format!("\x1b]2;owned\x07\x1b[2J\u{9b}31m\u{202e}\r\n{}", "\u{754c}".repeat(2000));
-    assert!(!curl("/%1b%5b2J%e2%80%ae"));
+    assert!(!curl("/%1b%5b2J%e2%80%ae") && !curl("/ -X TRACE"));
+    terminal.expect("", "TRACE");
     let mut record = host.json("observe --denied --json --tail 1");
     for field in ["workload", "path", "dest_host", "detail", "reason"] {
         record[field] = hostile.clone().into();

@@ -163,6 +163,19 @@ fn flags_newly_accepted_encoded_slash() {
 }
 
 #[test]
+fn flags_takeover_of_unchecked_targets() {
+    let rule = |id: &str, extra: &str| {
+        external_rule("api.example.com", &format!("http: {{methods: [GET]}}{extra}")).replace("id: r-", id)
+    };
+
+    // The first rule matches all paths, but its credential leaves ambiguous ones to the next.
+    let first = || unchanged().without_rule("x-out").with_rule(&rule("id: first-", ", credential: stripe-test"));
+    let [secure, plain] = [rule("id: secure-", ""), rule("id: plain-", ", tls: none")];
+    let before = first().with_rule(&secure).with_rule(&plain);
+    assert_eq!(kinds(&before, &first().with_rule(&plain).with_rule(&secure)), ["rule_order"]);
+}
+
+#[test]
 fn flags_credential_change_via_encoded_slash() {
     let rule = |http: &str, extra: &str| {
         external_rule("api.example.com", &format!("http: {{methods: [GET], paths: ['/s/*']{http}}}{extra}"))

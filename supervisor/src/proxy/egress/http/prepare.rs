@@ -1,22 +1,25 @@
 //! Validates and authorizes an egress request, then rebuilds it from the authorized values.
 
+use std::borrow::Cow;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use http::uri::PathAndQuery;
 use http::{HeaderValue, Uri, Version, header};
 use nova_audit::{DetailCode, Reason};
 use nova_engine::data::{EgressTarget, Specificity};
 use nova_engine::input::{Input, McpMessage};
+use nova_engine::method_guard::INVALID_OVERRIDE;
 use nova_engine::path::CanonicalPath;
-use nova_framing::{escape_target, is_socket_authority};
+use nova_framing::{is_socket_authority, unescape_target};
 use nova_model::host::{Authority, Host};
 
 use super::{Connection, HttpMode};
 use crate::audit::Record;
 use crate::authz::Permit;
+use crate::conn::RequestTarget;
 use crate::conn::body::{InboundBody, RequestBody};
 use crate::conn::reply::{ErrorFormat, error_response};
-use crate::conn::{canonical_path, literal_path};
 use crate::credentials::BodyAction;
 use crate::dial::{OutboundRequest, UpstreamProtocol};
 use crate::endpoint::services::Route;
@@ -28,8 +31,8 @@ use crate::proxy::egress::tunnel::TunnelTarget;
 use crate::proxy::egress::{credential, filter};
 use crate::proxy::serve::{
     DeferredRequest, InboundRequest, ParsedAuthority, PrepareError, PreparedRequest, RequestSummary, Unprepared,
-    await_continue, body_rules, check_fields, forwards_expectation, is_grpc_call, is_websocket_upgrade,
-    method_override, request_input, rewrite_target, scheme_uses_tls,
+    await_continue, body_rules, check_fields, forwards_expectation, is_grpc_call, is_websocket_upgrade, request_input,
+    rewrite_target, scheme_uses_tls,
 };
 
 impl Connection {
@@ -106,7 +109,8 @@ impl Connection {
         };
 
         let (host, port) = route.as_ref().map_or((host, port), |route| (&route.host, Some(route.port)));
-        let method_override = method_override(&head, record)?;
+        let mut target = RequestTarget::parse(&head, record)?;
+        let method_override = target.method_override;
         let requests_datagrams = headers::requests_datagrams(head.headers());
         let expects_continue = headers::expects_continue(head.headers());
         headers::strip_request_headers(head.headers_mut());
@@ -114,24 +118,29 @@ impl Connection {
         let refusals = Vec::new();
         let mut query =
             PolicyQuery { host, port, is_https, head: &head, method_override, is_websocket, message, refusals };
-        let path = self.select_path(&query, record)?;
-        record.set_request(head.method().as_str(), path.path());
+        if let Some(literal) = target.literal_alternative(head.uri())
+            && self.grants_literal(&query, &literal)
+        {
+            target.path = literal;
+        }
+        target.write_to(&head, record);
 
         if requests_datagrams {
             return Err(Reason::Unsupported.into());
         }
 
-        let permit = match self.decide_with_filters(&mut query, &path, &body, record) {
+        let permit = match self.decide_with_filters(&mut query, &target.path, &body, record) {
             Ok(permit) => permit,
             Err(reason) => {
-                query.explain(reason, record);
+                query.explain(reason, &target, record);
                 return Err(Unprepared::new(reason, head, body));
             }
         };
         let refusal = query.refusals.pop();
         let permit = permit.with_route(route);
         let permit = if is_grpc_call(&head) { permit.for_grpc_call() } else { permit };
-        let permit = if escape_target(path.path_and_query()).is_ascii() { permit } else { permit.require_http1() };
+        let uri = target.to_forward(head.uri(), || permit.forwards_verbatim())?;
+        let permit = if needs_http1(&uri) { permit.require_http1() } else { permit };
 
         if !head.headers().value_of(header::HOST).is_some_and(|host| destination.matches_raw(host)) {
             record_host_mismatch(head.headers(), &destination.authority, if is_https { 443 } else { 80 }, record);
@@ -145,7 +154,7 @@ impl Connection {
 
         let protocol = UpstreamProtocol::for_permit(&permit, head.version());
         let may_change_version = protocol == UpstreamProtocol::Negotiated && head.version() != Version::HTTP_2;
-        finalize_head(&mut head, &destination, permit.route(), &path)?;
+        finalize_head(&mut head, &destination, permit.route(), uri)?;
         let rules = body_rules(&self.limits, &body, protocol);
         let can_await_continue = expects_continue && forwards_expectation(&body, protocol);
         let (mut body, meter) = RequestBody::new(body, rules);
@@ -247,28 +256,13 @@ impl Connection {
         }
     }
 
-    /// Returns the path to authorize and forward: the literal path if a rule grants it, otherwise the canonical one.
-    fn select_path(
-        &self,
-        query: &PolicyQuery<'_, impl RequestParts>,
-        record: &mut Record,
-    ) -> Result<CanonicalPath, Reason> {
-        let method = query.head.method();
-        let uri = query.head.uri();
-        let Some(literal) = literal_path(method, uri) else { return canonical_path(method, uri, record) };
+    /// Returns whether a rule for an object store grants `literal`, which then takes the place of the canonical path.
+    fn grants_literal(&self, query: &PolicyQuery<'_, impl RequestParts>, literal: &CanonicalPath) -> bool {
         let is_granted = |port| {
-            let input = query.input(&self.guest.workload, port, &literal);
-            self.guest.egress.decider.would_allow(self.guest.spec.pod_uid.as_str(), input)
+            let input = query.input(&self.guest.workload, port, literal);
+            self.guest.egress.decider.would_allow_literal(self.guest.spec.pod_uid.as_str(), &input)
         };
-
-        if query.port.map_or_else(|| is_granted(80) || is_granted(443), is_granted) {
-            return Ok(literal);
-        }
-
-        canonical_path(method, uri, record).inspect_err(|_| {
-            let message = format!("{}; object store keys require a rule with literal_paths", record.fault_text());
-            record.set_fault(message);
-        })
+        query.port.map_or_else(|| is_granted(80) || is_granted(443), is_granted)
     }
 
     /// Authorizes the request, and asks again whenever it fails a filter of the winning rule.
@@ -390,13 +384,21 @@ impl<H: RequestParts> PolicyQuery<'_, H> {
     }
 
     /// Names the rule option that a denied request needs besides its method and path.
-    fn explain(&self, reason: Reason, record: &mut Record) {
+    fn explain(&self, reason: Reason, target: &RequestTarget, record: &mut Record) {
+        target.explain(reason, self.head.uri(), record);
+        if reason == Reason::BadPath && target.is_literal() {
+            let remedy = "it needs a rule for all paths, or for an object store one with literal_paths";
+            let message = format!("{}; {remedy}", record.fault_text());
+            return record.set_fault(message);
+        }
+
         if let Some(refusal) = self.refusals.iter().find(|refusal| refusal.reason() == reason) {
             return refusal.write_to(record);
         }
 
         let hint = match self.method_override {
             _ if reason != Reason::L7Mismatch => return,
+            Some(INVALID_OVERRIDE) => "an invalid method override needs a rule without `methods`".to_owned(),
             Some(other) => {
                 format!("a method override needs one rule with both {} and {other} in `methods`", self.head.method())
             }
@@ -427,14 +429,22 @@ fn finalize_head(
     head: &mut impl RequestParts,
     destination: &ParsedAuthority,
     route: Option<&Route>,
-    path: &CanonicalPath,
+    target: Uri,
 ) -> Result<(), Reason> {
     headers::join_cookies(head.headers_mut());
     let authority = match route.filter(|route| route.is_external_name()) {
         // The server does not know the Service's name, and may serve other sites than the authorized one.
         Some(Route { host, port: 80 | 443, .. }) => HeaderValue::from_str(host.as_str()),
         Some(Route { host, port, .. }) => HeaderValue::from_str(&Authority::new(host, *port).to_string()),
-        None => return rewrite_target(head, &destination.canonical, path),
+        None => Ok(destination.canonical.clone()),
     };
-    rewrite_target(head, &authority.map_err(|_| Reason::BadDestination)?, path)
+
+    rewrite_target(head, &authority.map_err(|_| Reason::BadDestination)?, target);
+    Ok(())
+}
+
+/// Returns whether `target` has characters that only the HTTP/1.1 validator can write.
+fn needs_http1(target: &Uri) -> bool {
+    let Some(target) = target.path_and_query() else { return false };
+    matches!(unescape_target(target.as_str()), Cow::Owned(sent) if PathAndQuery::try_from(sent.as_str()).is_err())
 }

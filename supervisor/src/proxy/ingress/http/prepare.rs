@@ -11,8 +11,8 @@ use nova_model::host::Authority;
 use super::Connection;
 use crate::audit::Record;
 use crate::authz::Permit;
+use crate::conn::RequestTarget;
 use crate::conn::body::{InboundBody, RequestBody};
-use crate::conn::canonical_path;
 use crate::conn::reply::{ErrorFormat, error_response};
 use crate::credentials::BodyAction;
 use crate::dial::{OutboundRequest, UpstreamProtocol};
@@ -22,8 +22,7 @@ use crate::protocol::preamble::{CALL_ID, parse_call_id};
 use crate::proxy::copy::ForwardRequest;
 use crate::proxy::serve::{
     DeferredRequest, InboundRequest, ParsedAuthority, PrepareError, PreparedRequest, Unprepared, await_continue,
-    body_rules, check_fields, forwards_expectation, is_grpc_call, is_websocket_upgrade, method_override, request_input,
-    rewrite_target,
+    body_rules, check_fields, forwards_expectation, is_grpc_call, is_websocket_upgrade, request_input, rewrite_target,
 };
 
 impl Connection<'_> {
@@ -78,15 +77,22 @@ impl Connection<'_> {
 
         // Record the host from the request, but the port that the connection arrived on.
         record.set_dest(authority.authority.host().as_str(), port);
-        let path = canonical_path(head.method(), head.uri(), record)?;
-        record.set_request(head.method().as_str(), path.path());
+        let target = RequestTarget::parse(&head, record)?;
+        target.write_to(&head, record);
+
         let pool = self.select_pool(is_grpc_call(&head));
         let protocol = pool.protocol();
         let expects_continue = headers::expects_continue(head.headers());
         let is_upgrade = protocol == UpstreamProtocol::Http1 && is_websocket_upgrade(&head);
-        let method_override = method_override(&head, record)?;
         headers::strip_request_headers_except(head.headers_mut(), self.origin.trusted_headers());
-        let input = request_input(self.connect_permit.input(), &head, method_override, &path, is_upgrade, message);
+        let input = request_input(
+            self.connect_permit.input(),
+            &head,
+            target.method_override,
+            &target.path,
+            is_upgrade,
+            message,
+        );
 
         if is_upgrade {
             headers::set_websocket(head.headers_mut());
@@ -94,7 +100,10 @@ impl Connection<'_> {
 
         let permit = match self.bearer.decide(self.ingress, head.headers(), input, record) {
             Ok(permit) => permit,
-            Err(reason) => return Err(Unprepared::new(reason, head, body)),
+            Err(reason) => {
+                target.explain(reason, head.uri(), record);
+                return Err(Unprepared::new(reason, head, body));
+            }
         };
         self.bearer.strip_token(head.headers_mut());
         self.served.set(true);
@@ -105,7 +114,8 @@ impl Connection<'_> {
 
         self.origin.apply(head.headers_mut());
         headers::join_cookies(head.headers_mut());
-        rewrite_target(&mut head, &authority.canonical, &path)?;
+        let uri = target.to_forward(head.uri(), || permit.forwards_verbatim())?;
+        rewrite_target(&mut head, &authority.canonical, uri);
         let rules = body_rules(&self.limits, &body, protocol);
         let pool = self.sessions.select(Rc::clone(pool), head.headers());
 

@@ -4,6 +4,7 @@ mod cluster;
 mod local;
 
 use nova_audit::{Outcome, SyscallEvent};
+use nova_engine::method_guard::INVALID_OVERRIDE;
 use nova_local_api::Workload;
 
 use super::event::Event;
@@ -25,8 +26,13 @@ pub(super) fn explanation(event: &Event, deployment: Deployment<'_>) -> String {
     };
 
     let mut text = escape(text.trim_end());
-    if let Some(method) = event.network().method_override().map(escape) {
-        text += &format!(" A header or parameter asks the server to execute it as {method}, so it needs both methods.");
+    match event.network().method_override().map(escape).as_deref() {
+        Some(INVALID_OVERRIDE) => text += " It has an invalid method override, so it needs a rule for all methods.",
+        Some(method) => {
+            text +=
+                &format!(" A header or parameter asks the server to execute it as {method}, so it needs both methods.");
+        }
+        None => {}
     }
 
     text
