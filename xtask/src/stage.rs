@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::arch::Arch;
 use crate::paths;
-use crate::tools::pinned::{CONTAINERD, COREDNS, HELM, KUBECTL, KUBERNETES, Pinned, SPIRE, VHOST};
+use crate::tools::pinned::{CONTAINERD, COREDNS, HELM, KUBECTL, KUBERNETES, Pinned, SPIRE, TRAEFIK, VHOST};
 use crate::tools::{TOOLS, Tool, apt, kernel};
 
 /// Builds besides the current one. Each is made only if a selected test uses it.
@@ -35,7 +35,7 @@ impl Stage {
         let kernel = kernel::find(Arch::HOST);
         let kubernetes = apt::node_dir().map(|packages| {
             let programs = [KUBERNETES, KUBECTL, HELM].iter().flat_map(Pinned::paths).collect::<Vec<_>>();
-            let cluster = [CONTAINERD, COREDNS].iter().flat_map(Pinned::paths).collect::<Vec<_>>();
+            let cluster = [CONTAINERD, COREDNS, TRAEFIK].iter().flat_map(Pinned::paths).collect::<Vec<_>>();
             json!({"programs": programs, "cluster_programs": cluster, "packages": packages, "images": self.images})
         });
 

@@ -62,7 +62,7 @@ pub use self::port::{
     MAX_PORTS, Port, PortTarget, PortTls, parse_certificate_name, parse_listen_addr, parse_socket_file,
 };
 pub use self::probe::{MAX_PROBE_SECONDS, MAX_PROBES, PROBE_PORT, Probe, ProbeKind};
-pub use self::proxies::{MAX_TRUSTED_PROXIES, ProxyPeer, TrustedProxy, TrustedProxyError};
+pub use self::proxies::{MAX_TRUSTED_PROXIES, ProxyPeer, TrustedProxy, TrustedProxyError, ingress_controller_headers};
 pub use self::read::read_labels;
 pub use self::replicas::Replicas;
 pub use self::tenant::{Ceiling, CeilingEntry, CeilingTarget, TenantSettings};

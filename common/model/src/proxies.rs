@@ -49,6 +49,8 @@ pub enum TrustedProxyError {
     HeaderName(String),
     #[error("{0} is reserved for the supervisor")]
     ReservedHeader(String),
+    #[error("x-forwarded-client-cert names the verified caller, so only the supervisor sets it")]
+    ClientCertificate,
     #[error("more than {MAX_HEADERS} headers")]
     TooManyHeaders,
 }
@@ -81,6 +83,24 @@ impl TrustedProxy {
 
         Ok(Self { from, headers: names })
     }
+}
+
+/// Returns the headers that a proxy for all ports may set, in lower case: `x-forwarded-for`, `x-forwarded-proto` and
+/// `extra`.
+///
+/// # Errors
+/// Fails if a name is invalid or reserved, or is `x-forwarded-client-cert`, or if there are too many.
+pub fn ingress_controller_headers(extra: &[String]) -> Result<BTreeSet<String>, TrustedProxyError> {
+    let names = DEFAULT_HEADERS.into_iter().chain(extra.iter().map(String::as_str));
+    let names = names.map(parse_header_name).collect::<Result<BTreeSet<_>, _>>()?;
+    if names.contains("x-forwarded-client-cert") {
+        return Err(TrustedProxyError::ClientCertificate);
+    }
+    if names.len() > MAX_HEADERS {
+        return Err(TrustedProxyError::TooManyHeaders);
+    }
+
+    Ok(names)
 }
 
 fn parse_peer(text: &str) -> Result<ProxyPeer, TrustedProxyError> {

@@ -52,6 +52,10 @@ securityApprovers: {}
 # Certificate authorities that rules can name for external hosts, as {name, pem} or {name, federated}.
 externalCAs: []
 
+# The pods whose X-Forwarded-For and X-Forwarded-Proto reach all apps, as {namespace, labels}. Add `extraHeaders` only
+# for headers that the proxy always overwrites. See docs/kubernetes/migrate.md.
+ingressControllers: []
+
 # Services on each node that rules can grant with `host_service`, as {name, port} or {name, port, address}. The address
 # defaults to the node's own.
 hostServices: []

@@ -4,7 +4,7 @@
 # with their disks intact. Everything lives in namespaces and on tmpfs. Environment variables:
 #
 #   TOPOLOGY  api-server, one-node or two-nodes
-#   PROGRAMS  Kubernetes, helm and, for two nodes, containerd and CoreDNS, separated by colons
+#   PROGRAMS  Kubernetes, helm and, for two nodes, containerd, CoreDNS and Traefik, separated by colons
 #   PACKAGES  directory with the required Debian packages, unpacked
 #   PLUGINS   one-node: directory with additional CNI plugins
 #   NETWORK   one-node: CNI configuration list for the pod network

@@ -178,6 +178,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Dist, Kubernetes], Cached(&pinned::HELM)),
     (&[Cluster], Cached(&pinned::CONTAINERD)),
     (&[Cluster], Cached(&pinned::COREDNS)),
+    (&[Cluster], Cached(&pinned::TRAEFIK)),
     (&[Cluster], Package("iptables", "iptables")),
     (&[Arm64, Cluster, Dist, Installation, Kvm], Package("strip", "binutils")),
     (&[Installation], Package("protoc", "protobuf-compiler")),

@@ -117,6 +117,8 @@ pub(crate) const HELM: Pinned =
     Pinned { name: "helm", version: "4.2.0", programs: &["helm"], sources: &[Conda(&["kubernetes-helm"])] };
 pub(crate) const COREDNS: Pinned =
     Pinned { name: "coredns", version: "1.8.4", programs: &["coredns"], sources: &[Conda(&["coredns"])] };
+pub(crate) const TRAEFIK: Pinned =
+    Pinned { name: "traefik", version: "3.7.1", programs: &["traefik"], sources: &[Conda(&["traefik"])] };
 /// Debian's containerd predates the NRI version that the node agent needs.
 pub(crate) const CONTAINERD: Pinned = Pinned {
     name: "containerd",

@@ -1666,6 +1666,13 @@ spec:
                       default: ""
                       description: The pod's namespace.
                       type: string
+                    trustedHeaders:
+                      description: >-
+                        The forwarding headers that the pod may set, if it is one of the chart's
+                        `ingressControllers`.
+                      items:
+                        type: string
+                      type: array
                     uid:
                       default: ""
                       description: The pod's UID.

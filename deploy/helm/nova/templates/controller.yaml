@@ -8,7 +8,14 @@
 {{- fail (printf "the key %s is in both approvers and securityApprovers; give each role its own keys and IDs" $id) }}
 {{- end }}
 {{- end }}
-{{- $files := dict "approvers.json" (toJson $approvers) "security-approvers.json" (toJson $security) "external-cas.json" (toJson .Values.externalCAs) "vault-ca.pem" .Values.vault.ca }}
+{{- range .Values.ingressControllers }}
+{{- range .extraHeaders }}
+{{- if regexMatch "^(x-forwarded-client-cert$|x-nova-)" (lower .) }}
+{{- fail (printf "ingressControllers: only nova sets %s; remove it from extraHeaders" .) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- $files := dict "approvers.json" (toJson $approvers) "security-approvers.json" (toJson $security) "external-cas.json" (toJson .Values.externalCAs) "ingress-controllers.json" (toJson (default list .Values.ingressControllers)) "vault-ca.pem" .Values.vault.ca }}
 {{- $vault := and (include "nova.classes" .) .Values.vault.address }}
 {{- if and $vault (eq (empty .Values.vault.role) (empty .Values.vault.tokenSecret)) }}
 {{- fail "vault.address needs exactly one of vault.role and vault.tokenSecret" }}
@@ -73,6 +80,7 @@ spec:
             - --trust-domain={{ .Values.trustDomain }}
             - --engine={{ .Values.policyEngine }}
             - --external-cas=/config/external-cas.json
+            - --ingress-controllers=/config/ingress-controllers.json
             - {{ ternary "--spire" (print "--svid-lifetime=" .Values.identity.lifetime) .Values.identity.spire.enabled }}
             {{- if $vault }}
             - {{ print "--vault-address=" .Values.vault.address | quote }}

@@ -39,6 +39,9 @@ pub struct ListedPod {
     /// `HOSTNAME.SUBDOMAIN`, if a nova pod sets both.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub dns_name: String,
+    /// The forwarding headers that the pod may set, if it is one of the chart's `ingressControllers`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub trusted_headers: Vec<String>,
 }
 
 impl ListedPod {

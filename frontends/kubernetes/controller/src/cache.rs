@@ -44,7 +44,7 @@ pub(crate) struct Cache<T> {
 struct Reflector<K, T> {
     objects: watch::Sender<Option<Objects<T>>>,
     changed: Arc<Notify>,
-    trim: fn(K) -> Option<T>,
+    trim: Box<dyn Fn(K) -> Option<T> + Send + Sync>,
 }
 
 impl Watches {
@@ -53,7 +53,7 @@ impl Watches {
         &mut self,
         api: Api<Guarded<K>>,
         config: watcher::Config,
-        trim: fn(K) -> Option<T>,
+        trim: impl Fn(K) -> Option<T> + Send + Sync + 'static,
     ) -> Cache<T>
     where
         K: Resource<DynamicType = ()> + Clone + std::fmt::Debug + DeserializeOwned + Send + 'static,
@@ -61,7 +61,7 @@ impl Watches {
     {
         let (objects_tx, objects) = watch::channel(None);
         let (relist, relist_rx) = mpsc::unbounded_channel();
-        let reflector = Reflector { objects: objects_tx, changed: self.changed(), trim };
+        let reflector = Reflector { objects: objects_tx, changed: self.changed(), trim: Box::new(trim) };
         self.tasks.spawn(reflector.run(api, config.timeout(WATCH_TIMEOUT), relist_rx));
         Cache { objects, relist }
     }

@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::cache::{Cache, Objects, Watches, by_name};
 use crate::cluster::unfinished_pods;
+use crate::ingress::IngressControllers;
 use crate::pods::{PodInfo, is_stable_label};
 use crate::writes::{Write, Writer, owned_by};
 
@@ -34,9 +35,10 @@ struct ScheduledPod {
 }
 
 /// Keeps the inventories current for one leadership term.
-pub(crate) async fn run(nodes: &Cache<ObjectMeta>, writer: &Writer<'_>) -> Infallible {
+pub(crate) async fn run(nodes: &Cache<ObjectMeta>, ingress: IngressControllers, writer: &Writer<'_>) -> Infallible {
     let mut watches = Watches::default();
-    let pods = watches.add(Api::all(writer.client.clone()), unfinished_pods(), ScheduledPod::trim);
+    let trim = move |pod| ScheduledPod::trim(pod, &ingress);
+    let pods = watches.add(Api::all(writer.client.clone()), unfinished_pods(), trim);
     let published = watches.add(Api::all(writer.client.clone()), Config::default(), Some);
 
     let changed = watches.changed();
@@ -75,7 +77,7 @@ fn plan(pods: &Objects<ScheduledPod>, nodes: &Objects<ObjectMeta>, published: &O
 }
 
 impl ScheduledPod {
-    fn trim(Pod { metadata, spec, status }: Pod) -> Option<Self> {
+    fn trim(Pod { metadata, spec, status }: Pod, ingress: &IngressControllers) -> Option<Self> {
         let spec = spec?;
         if PodInfo::is_mirror(&metadata) {
             return None;
@@ -84,6 +86,9 @@ impl ScheduledPod {
         let ips = status.and_then(|status| status.pod_ips).into_iter().flatten().map(|address| address.ip);
         let mut listed =
             ListedPod { uid: metadata.uid?, namespace: metadata.namespace?, ips: ips.collect(), ..Default::default() };
+
+        let labels = metadata.labels.unwrap_or_default();
+        listed.trusted_headers = ingress.trusted_headers(&listed.namespace, &labels);
 
         if spec.runtime_class_name.as_deref().is_some_and(names::is_nova_class) {
             listed.workload = names::workload_id(&spec.service_account_name?);
@@ -94,8 +99,15 @@ impl ScheduledPod {
             return None;
         } else if spec.host_network == Some(true) {
             listed.host_network = true;
+            if !std::mem::take(&mut listed.trusted_headers).is_empty() {
+                tracing::warn!(
+                    "an ingress controller in {} has hostNetwork, so its address does not identify it; list its nodes \
+                     in the ports' trusted_proxies instead",
+                    listed.namespace
+                );
+            }
         } else {
-            listed.labels = selectable_labels(metadata.labels.unwrap_or_default());
+            listed.labels = selectable_labels(labels);
         }
 
         Some(Self { node: spec.node_name?, listed })
@@ -128,7 +140,9 @@ mod tests {
             "status": {"podIPs": [{"ip": "10.0.0.1"}]},
         });
         json_patch::merge(&mut pod, changes);
-        ScheduledPod::trim(from_value(pod).unwrap()).map(|pod| pod.listed)
+
+        let ingress = IngressControllers::parse(r#"[{"namespace": "shop", "labels": {"role": "edge"}}]"#).unwrap();
+        ScheduledPod::trim(from_value(pod).unwrap(), &ingress).map(|pod| pod.listed)
     }
 
     #[test]
@@ -140,6 +154,16 @@ mod tests {
     fn lists_only_nova_pods_before_they_start() {
         assert_eq!(listed(&json!({"status": null})), None);
         assert_eq!(listed(&json!({"status": null, "spec": {"runtimeClassName": "nova"}})).unwrap().workload, "web");
+    }
+
+    #[test]
+    fn marks_ingress_controller_with_own_address() {
+        let headers =
+            |spec| listed(&json!({"metadata": {"labels": {"role": "edge"}}, "spec": spec})).unwrap().trusted_headers;
+        assert_eq!(headers(json!({})), ["x-forwarded-for", "x-forwarded-proto"]);
+        assert_eq!(headers(json!({"runtimeClassName": "nova"})).len(), 2);
+        assert!(headers(json!({"hostNetwork": true})).is_empty());
+        assert!(listed(&json!({})).unwrap().trusted_headers.is_empty());
     }
 
     #[test]

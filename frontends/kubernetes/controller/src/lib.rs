@@ -14,6 +14,7 @@ mod ceilings;
 mod cluster;
 mod credentials;
 mod election;
+mod ingress;
 mod inventory;
 pub mod keys;
 mod memo;

@@ -27,6 +27,7 @@ use crate::cache::Watches;
 use crate::cluster::{Caches, Cluster};
 use crate::credentials::{Vault, VaultOptions};
 use crate::election::{Election, unique_id};
+use crate::ingress::IngressControllers;
 use crate::keys::{Keys, KeysError};
 use crate::metrics::Metrics;
 use crate::reconcile::{Job, Reconciler, Settings};
@@ -57,6 +58,9 @@ pub struct RunOptions {
     /// JSON list of the external CAs that rules can name
     #[arg(long, value_name = "FILE")]
     external_cas: Option<PathBuf>,
+    /// JSON list of the pods whose forwarding headers all ports trust
+    #[arg(long, value_name = "FILE")]
+    ingress_controllers: Option<PathBuf>,
     /// Engine that evaluates the bundles
     #[arg(long, value_enum, default_value = "rego")]
     engine: EngineKind,
@@ -95,7 +99,8 @@ impl RunOptions {
     /// Returns the files that the controller reads, apart from its cluster configuration.
     pub fn files(&self) -> impl Iterator<Item = &PathBuf> {
         let approvers = self.approvers.iter().chain(&self.security_approvers);
-        self.webhook.files().chain(approvers).chain(&self.external_cas).chain(self.vault.files())
+        let lists = self.external_cas.iter().chain(&self.ingress_controllers);
+        self.webhook.files().chain(approvers).chain(lists).chain(self.vault.files())
     }
 
     fn settings(&self) -> anyhow::Result<Settings> {
@@ -110,6 +115,10 @@ impl RunOptions {
         let mut settings = Settings::new(self.trust_domain.clone(), approvers, self.engine, external_cas)?;
         settings.security_approvers = security.unwrap_or_default();
         settings.uses_spire = self.spire;
+
+        if let Some(path) = &self.ingress_controllers {
+            settings.ingress = IngressControllers::parse(&read_file(path)?).context("invalid --ingress-controllers")?;
+        }
         Ok(settings)
     }
 }
@@ -205,7 +214,7 @@ impl Replica {
 
         tokio::select! {
             never = self.poll_vault() => never,
-            never = Box::pin(crate::inventory::run(&self.caches.nodes, &writer)) => never,
+            never = Box::pin(crate::inventory::run(&self.caches.nodes, self.settings.ingress.clone(), &writer)) => never,
             never = signer::run(self.client.clone(), Arc::clone(keys), svids) => never,
             never = self.reconcile(keys, &writer) => never,
         }

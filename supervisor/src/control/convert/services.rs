@@ -1,5 +1,8 @@
 //! Converts Services, pods and the node's addresses. An invalid entry is logged and skipped, and affects no other.
 
+use std::sync::Arc;
+
+use http::HeaderName;
 use nova_engine::input::OrdinaryPod;
 use nova_model::host::Host;
 use nova_model::parse_pod_ip;
@@ -75,7 +78,7 @@ fn convert_port(proto::ServicePort { name, port, udp }: &proto::ServicePort) -> 
 }
 
 fn convert_pod(pod: &proto::Pod, errors: &mut Errors) -> Option<Pod> {
-    let proto::Pod { uid, tenant, workload_id, ips, labels, dns_name } = pod;
+    let proto::Pod { uid, tenant, workload_id, ips, labels, dns_name, trusted_headers } = pod;
     let tenant = errors.check(uid, TenantId::new(tenant.as_str()))?.to_string();
     let ips = ips.iter().filter_map(|ip| errors.check(uid, parse_pod_ip(ip))).collect();
 
@@ -86,7 +89,18 @@ fn convert_pod(pod: &proto::Pod, errors: &mut Errors) -> Option<Pod> {
         let workload = errors.check(uid, WorkloadId::new(workload_id.as_str()))?;
         PodKind::Workload(errors.check(uid, Host::parse(&format!("{workload}.{tenant}.nova")))?)
     };
-    Some(Pod { uid: uid.as_str().into(), tenant, kind, ips, dns_name: dns_name.clone() })
+    let trusted_headers = convert_trusted_headers(trusted_headers, uid, errors);
+    Some(Pod { uid: uid.as_str().into(), tenant, kind, ips, dns_name: dns_name.clone(), trusted_headers })
+}
+
+/// Returns `None` if there are no `names`, or if one is invalid.
+fn convert_trusted_headers(names: &[String], uid: &str, errors: &mut Errors) -> Option<Arc<[HeaderName]>> {
+    if names.is_empty() {
+        return None;
+    }
+
+    let names = errors.check(uid, nova_model::ingress_controller_headers(names))?;
+    Some(names.iter().filter_map(|name| name.parse().ok()).collect())
 }
 
 /// Converts a backend of the Service that has the given `name`, `key` and `host`.

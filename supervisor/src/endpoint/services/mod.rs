@@ -18,8 +18,7 @@ use nova_model::host::{Host, HostKind};
 use nova_supervisor_config::HostService;
 use tokio::sync::Notify;
 
-use self::pods::Pods;
-pub(crate) use self::pods::{Pod, PodKind};
+pub(crate) use self::pods::{Pod, PodKind, Pods};
 use self::removed::RemovedAddresses;
 pub(crate) use self::service::{Alias, Backend, PodAddress, Route, Service, ServicePort};
 use super::shards::ShardedMap;

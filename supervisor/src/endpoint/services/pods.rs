@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use http::HeaderName;
 use nova_engine::input::OrdinaryPod;
 use nova_model::host::Host;
 
@@ -18,6 +19,8 @@ pub(crate) struct Pod {
     pub ips: Vec<IpAddr>,
     /// `<hostname>.<service>`, or empty.
     pub dns_name: String,
+    /// The forwarding headers that the pod may set, if it is an ingress controller.
+    pub trusted_headers: Option<Arc<[HeaderName]>>,
 }
 
 /// Whether a pod is in nova.
@@ -55,6 +58,17 @@ impl Pods {
     /// Returns the pod that has `address`. A workload wins, so that a false claim cannot turn off mTLS.
     pub(crate) fn at(&self, address: IpAddr) -> Option<&Pod> {
         self.by_ip.get(&address)?.iter().map(Arc::as_ref).max_by_key(|pod| pod.workload().is_some())
+    }
+
+    /// Returns the headers that a client at `address` may set, if it is an ingress controller. `workload` is the host of
+    /// the workload that its certificate names.
+    pub(crate) fn trusted_headers(&self, address: IpAddr, workload: Option<&str>) -> Option<&Arc<[HeaderName]>> {
+        let claims = self.by_ip.get(&address)?;
+        let mut possible = claims.iter().filter(|pod| pod.workload().map(Host::as_str) == workload);
+
+        // If the address has been assigned again, the client may be either pod.
+        let headers = possible.next()?.trusted_headers.as_ref()?;
+        possible.all(|pod| pod.trusted_headers.as_ref() == Some(headers)).then_some(headers)
     }
 
     pub(crate) fn is_workload(&self, address: IpAddr) -> bool {

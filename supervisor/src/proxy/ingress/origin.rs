@@ -1,5 +1,6 @@
 //! Forwarding headers (`X-Forwarded-For`, `X-Forwarded-Proto`, `Forwarded`) that report the client address to the app.
 
+use std::borrow::Cow;
 use std::net::IpAddr;
 
 use http::{HeaderName, HeaderValue, header};
@@ -7,6 +8,7 @@ use nova_model::{ProxyPeer, TrustedProxy};
 use nova_proto::ids::SpiffeId;
 
 use crate::conn::Caller;
+use crate::endpoint::services::Pods;
 use crate::protocol::headers::XFF;
 use crate::protocol::message::Headers;
 
@@ -22,6 +24,8 @@ pub(super) struct ForwardedHeaders {
     scheme: HeaderValue,
     /// Headers that the peer may set because it is a trusted proxy for this port.
     trusted_headers: Vec<HeaderName>,
+    /// The host of the peer's workload, `<workload>.<tenant>.nova`, if it is one.
+    workload: Option<Box<str>>,
 }
 
 impl ForwardedHeaders {
@@ -46,13 +50,18 @@ impl ForwardedHeaders {
         };
 
         let scheme = HeaderValue::from_static(client_scheme(is_tls, identity));
+        let workload = identity.and_then(workload_host);
         let address = value(ip.map(|ip| ip.to_string()).unwrap_or_default());
-        Self { address, element: value(element), scheme, trusted_headers }
+        Self { address, element: value(element), scheme, trusted_headers, workload }
     }
 
-    /// Returns the headers that the peer is trusted to set.
-    pub(super) fn trusted_headers(&self) -> &[HeaderName] {
-        &self.trusted_headers
+    /// Returns the headers that the peer is trusted to set, as a proxy of this port or as the ingress controller among
+    /// `pods` that has `address`. Call this for each request, since the pod may have gone.
+    pub(super) fn trusted_headers(&self, pods: &Pods, address: Option<IpAddr>) -> Cow<'_, [HeaderName]> {
+        match address.and_then(|address| pods.trusted_headers(address, self.workload.as_deref())) {
+            Some(headers) => [&self.trusted_headers, &headers[..]].concat().into(),
+            None => Cow::Borrowed(&self.trusted_headers),
+        }
     }
 
     /// Appends the peer's address after any values from a trusted proxy.
@@ -74,12 +83,14 @@ impl ForwardedHeaders {
 ///
 /// A workload calls `http://`, and its supervisor adds the TLS. It could not follow a redirect to `https://`.
 fn client_scheme(is_tls: bool, identity: Option<&SpiffeId>) -> &'static str {
-    if is_tls && !identity.is_some_and(is_workload) { "https" } else { "http" }
+    if is_tls && identity.and_then(workload_host).is_none() { "https" } else { "http" }
 }
 
-fn is_workload(id: &SpiffeId) -> bool {
+/// Returns the host of the workload that has `id` in the local trust domain, or `None` for another kind of ID.
+fn workload_host(id: &SpiffeId) -> Option<Box<str>> {
     let segments: Vec<_> = id.as_str().split('/').collect();
-    matches!(segments[..], ["spiffe:", "", _trust_domain, "t", _tenant, "w", _workload])
+    let ["spiffe:", "", _trust_domain, "t", tenant, "w", workload] = segments[..] else { return None };
+    Some(format!("{workload}.{tenant}.nova").into())
 }
 
 /// Appends `last` to a list-valued header, merging repeated fields into one.
@@ -120,7 +131,7 @@ mod tests {
             headers.append(*name, HeaderValue::from_static(value));
         }
 
-        strip_request_headers_except(&mut headers, origin.trusted_headers());
+        strip_request_headers_except(&mut headers, &origin.trusted_headers(&Pods::default(), None));
         origin.apply(&mut headers);
         let mut lines: Vec<_> =
             headers.iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap())).collect();

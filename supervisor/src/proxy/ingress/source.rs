@@ -52,6 +52,11 @@ impl ClientSource {
         Self { ip, is_outside: is_published || is_host_process }
     }
 
+    /// Returns the client's address, if a pod with that address would be the client.
+    pub(super) fn pod_address(self) -> Option<IpAddr> {
+        (!self.is_outside).then_some(self.ip)
+    }
+
     /// Returns the client's identity, or `None` if it is a workload, which needs a certificate.
     pub(super) fn peer(self, endpoints: &EndpointTable) -> Option<Peer> {
         if self.is_outside {

@@ -2,6 +2,7 @@
 
 mod clients;
 mod guards;
+mod ingress_controllers;
 mod mixed;
 mod names;
 mod probes;

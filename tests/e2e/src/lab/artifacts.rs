@@ -53,7 +53,7 @@ pub struct Artifacts {
 pub struct KubernetesTools {
     /// The Kubernetes servers, kubectl and helm.
     pub programs: Vec<PathBuf>,
-    /// containerd 2 and CoreDNS, which only the two-node cluster needs.
+    /// containerd 2, CoreDNS and Traefik, which only the two-node cluster needs.
     pub cluster_programs: Vec<PathBuf>,
     /// Directory of the archives from `cargo xtask images`, with the tag `test`.
     pub images: Option<PathBuf>,

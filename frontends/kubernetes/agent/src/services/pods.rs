@@ -132,6 +132,8 @@ fn label_bytes(pod: &ListedPod) -> usize {
     pod.labels.iter().map(|(key, value)| key.len() + value.len()).sum()
 }
 
-fn to_message(ListedPod { uid, namespace, workload, ips, labels, dns_name, .. }: ListedPod) -> proto::Pod {
-    proto::Pod { uid, tenant: namespace, workload_id: workload, ips, labels: labels.into_iter().collect(), dns_name }
+fn to_message(pod: ListedPod) -> proto::Pod {
+    let ListedPod { uid, namespace, workload, ips, labels, dns_name, trusted_headers, host_network: _ } = pod;
+    let labels = labels.into_iter().collect();
+    proto::Pod { uid, tenant: namespace, workload_id: workload, ips, labels, dns_name, trusted_headers }
 }

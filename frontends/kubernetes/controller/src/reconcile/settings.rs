@@ -8,6 +8,8 @@ use nova_policy::compile::Compiled;
 use nova_policy::publish::EngineKind;
 use nova_policy::spec::{ExternalCaSpec, RulesSpec};
 
+use crate::ingress::IngressControllers;
+
 pub(crate) struct Settings {
     pub(crate) trust_domain: String,
     /// The keys that approve risky changes. `None` turns approvals off.
@@ -16,6 +18,7 @@ pub(crate) struct Settings {
     pub(crate) security_approvers: VerifyKeys,
     /// Whether SPIRE issues the SVIDs, and so can issue JWT-SVIDs.
     pub(crate) uses_spire: bool,
+    pub(crate) ingress: IngressControllers,
     pub(super) engine: EngineKind,
     /// A rules file with only the external CAs.
     pub(super) external_cas: RulesSpec,
@@ -40,6 +43,7 @@ impl Settings {
             approvers,
             security_approvers: VerifyKeys::default(),
             uses_spire: false,
+            ingress: IngressControllers::default(),
             engine,
             external_cas,
             common_data,

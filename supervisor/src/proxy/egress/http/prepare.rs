@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use http::uri::PathAndQuery;
-use http::{HeaderValue, Uri, Version, header};
+use http::{HeaderName, HeaderValue, Uri, Version, header};
 use nova_audit::{DetailCode, Reason};
 use nova_engine::data::{EgressTarget, Specificity};
 use nova_engine::input::{Input, McpMessage};
@@ -78,7 +78,10 @@ impl Connection {
         record.set_request(head.method().as_str(), "");
         record.measure_head(&head);
         check_fields(&head, &body, &self.limits.request_head, record)?;
-        headers::strip_connection_options(head.headers_mut(), &[]);
+
+        let trusted_headers = self.trusted_headers();
+        let trusted_headers = trusted_headers.as_deref().unwrap_or_default();
+        headers::strip_connection_options(head.headers_mut(), trusted_headers);
         let is_websocket = is_websocket_upgrade(&head);
 
         if self.is_on_socket() {
@@ -113,7 +116,7 @@ impl Connection {
         let method_override = target.method_override;
         let requests_datagrams = headers::requests_datagrams(head.headers());
         let expects_continue = headers::expects_continue(head.headers());
-        headers::strip_request_headers(head.headers_mut());
+        headers::strip_request_headers_except(head.headers_mut(), trusted_headers);
 
         let refusals = Vec::new();
         let mut query =
@@ -182,6 +185,12 @@ impl Connection {
         let quota = Rc::clone(&self.quota);
         let forward = ForwardRequest { request, meter, pool, quota, secret };
         Ok((permit, forward, body_action))
+    }
+
+    /// Returns the forwarding headers that the app may send, if its pod is an ingress controller.
+    fn trusted_headers(&self) -> Option<Arc<[HeaderName]>> {
+        let services = self.guest.egress.dialer.endpoints().services().load();
+        services.pods.get(self.guest.spec.pod_uid.as_str())?.trusted_headers.clone()
     }
 
     /// Returns whether requests arrive directly on a node-local socket, whose clients may not know a host name. This is

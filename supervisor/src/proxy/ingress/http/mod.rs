@@ -6,7 +6,7 @@
 mod prepare;
 
 use std::cell::{Cell, OnceCell};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -19,6 +19,7 @@ use nova_model::Port;
 
 use super::client::PendingClient;
 use super::origin::ForwardedHeaders;
+use super::source::ClientSource;
 use super::token::BearerAuth;
 use super::{Ingress, xfcc};
 use crate::audit::{AuditSink, Record};
@@ -58,6 +59,8 @@ struct Connection<'a> {
     quota: Rc<UpstreamQuota>,
     xfcc: Option<HeaderValue>,
     origin: ForwardedHeaders,
+    /// The address by which the client may be known as a pod.
+    pod_address: Option<IpAddr>,
     limits: HttpLimits,
     /// Whether any request has been allowed.
     served: Cell<bool>,
@@ -86,11 +89,13 @@ pub(super) async fn serve(
         .with_eviction(eviction);
 
     let limits = HttpLimits::new(&conn.endpoint, &conn.spec.limits, Flow::ToGuest);
+    let source = conn.caller.addr.map(|addr| ClientSource::new(ingress, &conn.spec, &port.spec, addr));
     let connection = Connection {
         pool: pool_for(ingress, &conn.spec, &conn.caller, connect_permit, protocol, limits.response_head),
         grpc_pool: OnceCell::new(),
         xfcc: xfcc::header(conn),
         origin: origin(conn, connect_permit),
+        pod_address: source.and_then(ClientSource::pod_address),
         limits,
         bearer: BearerAuth::new(&ingress.authn.tokens, &conn.spec, connect_permit),
         ingress,

@@ -70,7 +70,10 @@ impl Connection<'_> {
         record.set_request(head.method().as_str(), "");
         record.measure_head(&head);
         check_fields(&head, &body, &self.limits.request_head, record)?;
-        headers::strip_connection_options(head.headers_mut(), self.origin.trusted_headers());
+
+        let services = self.ingress.dialer.endpoints().services();
+        let trusted_headers = self.origin.trusted_headers(&services.load().pods, self.pod_address);
+        headers::strip_connection_options(head.headers_mut(), &trusted_headers);
         let port_name = self.port.name.as_str();
         let port = self.port.port;
         let authority = self.request_authority(&head, record).inspect_err(|_| record.set_dest(port_name, port))?;
@@ -84,7 +87,7 @@ impl Connection<'_> {
         let protocol = pool.protocol();
         let expects_continue = headers::expects_continue(head.headers());
         let is_upgrade = protocol == UpstreamProtocol::Http1 && is_websocket_upgrade(&head);
-        headers::strip_request_headers_except(head.headers_mut(), self.origin.trusted_headers());
+        headers::strip_request_headers_except(head.headers_mut(), &trusted_headers);
         let input = request_input(
             self.connect_permit.input(),
             &head,

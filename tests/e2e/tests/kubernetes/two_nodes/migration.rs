@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::wait_rollout;
 
 const GUIDE: &str = include_str!("../../../../../docs/kubernetes/migrate.md");
-/// The guide's shell blocks that move the namespace. Later ones are examples.
+/// The guide's shell blocks that move the namespace. They follow that of the step `ingress`.
 const STAGES: usize = 4;
 /// Requests that must succeed after each stage. They take longer than Prometheus's scrape interval.
 const MIN_REQUESTS: usize = 80;
@@ -74,7 +74,7 @@ fn start(cluster: &Cluster, namespace: &str, name: &str, image: &str, command: &
 
 fn follow_guide(cluster: &Cluster) -> anyhow::Result<()> {
     let nova = Artifacts::from_env()?.binary("nova");
-    let blocks = GUIDE.split("```sh\n").skip(1).filter_map(|block| block.split("```").next());
+    let blocks = GUIDE.split("```sh\n").skip(2).filter_map(|block| block.split("```").next());
     expect_only_successes(cluster)?;
 
     for block in blocks.take(STAGES) {

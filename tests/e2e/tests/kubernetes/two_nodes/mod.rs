@@ -11,6 +11,7 @@ mod connections;
 mod disruptions;
 mod engine;
 mod gitops;
+mod ingress;
 mod kata;
 mod lifecycle;
 mod migration;
@@ -56,6 +57,7 @@ const STEPS: &[(&str, Step)] = &[
     ("revocation", shop::revoke_policy),
     ("uninstall-refusal", chart::uninstall_is_refused_while_in_use),
     ("shop-removal", shop::remove),
+    ("ingress", ingress::keep_forwarding_headers),
     ("migration", migration::move_namespace),
     ("peers", peers::suggest_and_replace),
     ("rollout", rollout::move_outside_clients),

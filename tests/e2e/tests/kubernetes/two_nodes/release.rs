@@ -10,7 +10,7 @@ use super::sandboxes::HOST_SERVICE_VALUES;
 use super::{query, wait_rollout};
 
 /// The applications' images, with the programs and directories that they take from this machine.
-const TEST_IMAGES: [(&str, &str); 7] = [
+const TEST_IMAGES: [(&str, &str); 8] = [
     ("curl", "curl"),
     ("nginx", "nginx"),
     ("python", "/usr/bin/python3 /usr/lib/python3.[0-9]*"),
@@ -18,6 +18,8 @@ const TEST_IMAGES: [(&str, &str); 7] = [
     ("clients", "$CLIENTS"),
     ("etcd", "etcd"),
     ("prometheus", "$PROMETHEUS"),
+    // Traefik needs the dynamic loader, which `ldd` lists only for a program with libraries.
+    ("traefik", "traefik curl"),
 ];
 /// Helm's default.
 const HELM_TIMEOUT: Duration = Duration::from_mins(5);
