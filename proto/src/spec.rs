@@ -8,6 +8,7 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use crate::container::{ContainerOptions, TmpfsOptions};
+use crate::guest::SyntheticRange;
 
 /// The mount point of POSIX shared memory.
 pub const SHM_DIR: &str = "/dev/shm";
@@ -25,6 +26,8 @@ pub struct GuestSpec {
     pub identity_front: bool,
     /// `no`, `on-failure[:RETRIES]`, `always` or `unless-stopped`.
     pub restart: Option<String>,
+    /// The range to which the guest resolves host names.
+    pub synthetic_range: Option<SyntheticRange>,
     // The remaining keys require `image`.
     pub entrypoint: Option<Vec<String>>,
     pub workdir: Option<String>,

@@ -6,6 +6,7 @@ use std::str::FromStr;
 
 use nix::sys::signal::Signal;
 use nova_proto::container::{ALL_CAPABILITIES, ContainerOptions, MountOptions};
+use nova_proto::guest::SyntheticRange;
 use nova_proto::spec::{HealthcheckSpec, Runtime};
 
 use crate::ValueError;
@@ -34,6 +35,8 @@ pub struct Launch {
     pub runtime: Runtime,
     /// When the pod is started again after its app has ended.
     pub restart: RestartPolicy,
+    /// The range to which the guest resolves host names, unless it is the default.
+    pub synthetic_range: Option<SyntheticRange>,
     /// The OCI image to run, if the app is not one of the node's programs.
     pub image: Option<ImageLaunch>,
 }

@@ -5,6 +5,7 @@
 mod relay;
 #[cfg(test)]
 mod schema_tests;
+mod synthetic;
 pub mod token_hex;
 
 use std::collections::BTreeMap;
@@ -17,6 +18,7 @@ use serde::{Deserialize, Serialize};
 pub use self::relay::{
     DEFAULT_MAX_CONNECTIONS, DEFAULT_SOCKET_DIR, Dependency, EgressSocket, HostLink, IngressTarget, RelaySettings,
 };
+pub use self::synthetic::{SyntheticRange, SyntheticRangeError};
 use crate::container::ContainerConfig;
 use crate::link::SYSCALL_PORT;
 

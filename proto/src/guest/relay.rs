@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use super::token_hex;
+use super::{SyntheticRange, token_hex};
 use crate::ids::BootToken;
 
 /// Default of [`RelaySettings::socket_dir`].
@@ -56,6 +56,10 @@ pub struct RelaySettings {
     /// Whether the app sees the real addresses of its clients and of cluster names. Has no effect without `capture`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub real_addresses: bool,
+    /// The range to which `capture` resolves host names, from /15 to /20. Defaults to 198.18.0.0/15.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(test, schemars(with = "Option<String>"))]
+    pub synthetic_range: Option<SyntheticRange>,
 }
 
 /// The transport between the guest and its host.

@@ -4,7 +4,7 @@
 use std::io::Read;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
-use nova_proto::guest::{Dependency, EgressSocket, GuestConfig, IngressTarget, RelaySettings};
+use nova_proto::guest::{Dependency, EgressSocket, GuestConfig, IngressTarget, RelaySettings, SyntheticRange};
 use nova_proto::link::MIN_GUEST_PORT;
 use serde::{Deserialize, Serialize};
 
@@ -72,6 +72,10 @@ impl RelayConfig {
         Ok(config)
     }
 
+    pub(crate) fn synthetic_range(&self) -> SyntheticRange {
+        self.settings.synthetic_range.unwrap_or_default()
+    }
+
     /// Validates every field and reports all errors together.
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         let mut errors = Diagnostics::default();
@@ -83,6 +87,15 @@ impl RelayConfig {
             let port = self.settings.guest_port;
             format!("guest_port {port} is below {MIN_GUEST_PORT}, so the supervisor will not dial it: use 15080")
         });
+
+        errors.require(self.settings.synthetic_range.is_none() || self.settings.capture, || {
+            "synthetic_range has no effect without capture: remove it".into()
+        });
+        if let Some((range, address)) = self.settings.synthetic_range.zip(self.tun_source) {
+            errors.require(!range.contains(address), || {
+                format!("synthetic_range {range} contains the workload's address {address}: use another range")
+            });
+        }
 
         errors.require(self.settings.proxy_port != 0, || "proxy_port is 0: use 3128".into());
         errors.require((1..=60_000).contains(&self.settings.max_connections), || {

@@ -11,7 +11,6 @@ use tokio::time::timeout;
 
 use super::budget::ConnectionBudget;
 use super::capture::Capture;
-use super::capture::names::is_synthetic;
 use super::packet::{self, DropReason, MAX_PACKET_LEN, Packet};
 use super::ping::PingSender;
 use super::tun::{DEVICE, Tun};
@@ -92,7 +91,7 @@ impl PacketRouter {
         let bytes = &mut self.buffer[..length];
         match (packet::parse(bytes, self.workload_ip), &mut self.capture) {
             // The supervisor pings addresses, not names.
-            (Ok(Packet::Echo(echo, _)), Some(_)) if is_synthetic(echo.destination) => {
+            (Ok(Packet::Echo(echo, _)), Some(capture)) if capture.is_synthetic(echo.destination) => {
                 self.tun.write(&packet::unreachable(bytes, DestUnreachableHeader::FilterProhibited));
             }
             (Ok(Packet::Echo(echo, payload)), _) => self.pings.send(echo, payload),

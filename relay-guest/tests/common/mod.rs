@@ -123,6 +123,7 @@ impl Guest {
             max_connections: 900,
             capture: false,
             real_addresses: false,
+            synthetic_range: None,
         };
         let mut config = RelayConfig {
             settings,

@@ -7,6 +7,7 @@ use std::collections::HashSet;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::{Duration, Instant};
 
+use nova_proto::guest::SyntheticRange;
 use nova_relay::relay::capture::dns::{NameServer, Resolution, Transport};
 use nova_relay::relay::capture::nat::{Action, NatTable, Rejection};
 use nova_relay::relay::packet::{self, DropReason, MAX_ECHO_PAYLOAD_LEN, Packet, Segment};
@@ -18,7 +19,7 @@ pub fn check(mut data: &[u8]) {
     let mut table = NatTable::new(LISTENER);
     let mut admitted = HashSet::new();
 
-    let mut server = NameServer::new(true);
+    let mut server = NameServer::new(true, SyntheticRange::default());
     let mut now = Instant::now();
     while let Some((bytes, rest)) = data.split_first().and_then(|(len, rest)| rest.split_at_checked((*len).into())) {
         data = rest;

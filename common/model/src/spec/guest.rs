@@ -64,7 +64,11 @@ pub(super) fn launch(c: &mut Checker, spec: &GuestSpec, credentials: &BTreeSet<S
         reject_image_keys(c, spec);
     }
 
-    for (key, is_set) in [("image", image.is_some()), ("restart", spec.restart.is_some())] {
+    for (key, is_set) in [
+        ("image", image.is_some()),
+        ("restart", spec.restart.is_some()),
+        ("synthetic_range", spec.synthetic_range.is_some()),
+    ] {
         if is_set && runtime == Runtime::External {
             let message = format!("{key} has no effect with runtime_class: external, which another runtime starts");
             c.fail(key, message, "remove it, or set runtime_class: nova-runtime");
@@ -87,6 +91,7 @@ pub(super) fn launch(c: &mut Checker, spec: &GuestSpec, credentials: &BTreeSet<S
         env: spec.env.clone(),
         runtime,
         restart: restart.unwrap_or_default(),
+        synthetic_range: spec.synthetic_range,
         image,
     }
 }

@@ -98,6 +98,7 @@ fn place(
         let isolation = if running.dedicated { "dedicated" } else { "shared" };
         spec.isolation = Some(isolation.to_owned());
         spec.limits.clone_from(&running.spec().limits);
+        spec.guest.clone_from(&running.spec().guest);
         validator = Validator::new(running.endpoint.workload.spiffe_id.trust_domain());
     } else if pod.sandbox.kind == SandboxKind::Kata {
         fit_limits_to_vm(&mut spec, &pod.sandbox);

@@ -20,6 +20,8 @@ pub const AUDIT_MODE: &str = "audit";
 pub const ISOLATION_ANNOTATION: &str = "nova.io/isolation";
 /// Pod annotation: the maximum number of open connections.
 pub const MAX_CONNECTIONS_ANNOTATION: &str = "nova.io/max-connections";
+/// Pod annotation with the range to which the pod resolves external hosts.
+pub const SYNTHETIC_RANGE_ANNOTATION: &str = "nova.io/synthetic-range";
 /// Pod annotation: a JSON list that adds ports or sets their mode and protocol.
 pub const PORTS_ANNOTATION: &str = "nova.io/ports";
 /// Pod annotation that makes containerd refuse containers that our NRI plugin has not processed.

@@ -13,6 +13,8 @@
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 
+use nova_proto::guest::SyntheticRange;
+
 use super::names::is_synthetic;
 use crate::relay::config::{CALLER_IP, RelayConfig};
 use crate::relay::packet::{AddressPair, Segment};
@@ -23,6 +25,7 @@ pub(in crate::relay) struct ClientNat {
     workload_ip: Ipv4Addr,
     /// Port of the listener for captured connections, which is also on [`CALLER_IP`].
     capture_port: u16,
+    synthetic_range: SyntheticRange,
 }
 
 impl ClientNat {
@@ -32,7 +35,11 @@ impl ClientNat {
             return None;
         }
 
-        Some(Self { workload_ip: config.tun_source?, capture_port: config.capture_addr().port() })
+        Some(Self {
+            workload_ip: config.tun_source?,
+            capture_port: config.capture_addr().port(),
+            synthetic_range: config.synthetic_range(),
+        })
     }
 
     /// Returns whether `address` can only be another host. No other address may be shown to the app.
@@ -40,7 +47,7 @@ impl ClientNat {
         let is_this_network = address.octets()[0] == 0;
         let is_local = is_this_network || address.is_loopback() || [self.workload_ip, CALLER_IP].contains(&address);
         let is_group = address.is_multicast() || address.is_broadcast();
-        !is_local && !is_group && !is_synthetic(address)
+        !is_local && !is_group && !is_synthetic(address, self.synthetic_range)
     }
 
     /// Returns the new addresses of a segment that may belong to an inbound connection. Captured flows take precedence.

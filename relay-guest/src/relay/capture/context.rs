@@ -24,8 +24,9 @@ pub(super) struct Context {
 impl Context {
     /// Returns the host to request from the supervisor, or `None` for a synthetic address without a name.
     pub(super) fn host_of(&self, address: Ipv4Addr) -> Option<Arc<str>> {
-        if is_synthetic(address) {
-            lock(&self.dns).names.name_of(address, Instant::now())
+        let names = &mut lock(&self.dns).names;
+        if is_synthetic(address, names.range) {
+            names.name_of(address, Instant::now())
         } else {
             Some(address.to_string().into())
         }

@@ -11,6 +11,7 @@ use std::time::Instant;
 use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, PTR};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
+use nova_proto::guest::SyntheticRange;
 
 use super::cluster::{CLUSTER_TTL, ClusterAnswer, ClusterCache};
 use super::names::{NameTable, is_synthetic};
@@ -57,8 +58,8 @@ pub struct NameServer {
 }
 
 impl NameServer {
-    pub fn new(real_addresses: bool) -> Self {
-        Self { names: NameTable::default(), cluster: real_addresses.then(ClusterCache::default) }
+    pub fn new(real_addresses: bool, range: SyntheticRange) -> Self {
+        Self { names: NameTable::new(range), cluster: real_addresses.then(ClusterCache::default) }
     }
 
     /// Decides how to answer `query`. Returns `None` if it is not a DNS query.
@@ -94,7 +95,7 @@ impl NameServer {
     fn resolve_question(&mut self, question: &Query, mut response: Response, now: Instant) -> Option<Resolution> {
         let known = match &self.cluster {
             _ if matches!(question.query_type, RecordType::SRV | RecordType::TXT) => None,
-            Some(cache) if may_be_in_cluster(question) => {
+            Some(cache) if may_be_in_cluster(question, self.names.range) => {
                 response.cluster_question = Some(question.clone());
                 cache.get(question, now)
             }
@@ -119,10 +120,10 @@ impl NameServer {
     }
 }
 
-fn may_be_in_cluster(question: &Query) -> bool {
+fn may_be_in_cluster(question: &Query, range: SyntheticRange) -> bool {
     match question.query_type {
         RecordType::A => !question.name.is_localhost() && host_name(&question.name).is_some(),
-        RecordType::PTR => reverse_address(&question.name).is_some_and(|address| !is_synthetic(address)),
+        RecordType::PTR => reverse_address(&question.name).is_some_and(|address| !is_synthetic(address, range)),
         _ => false,
     }
 }
@@ -244,7 +245,7 @@ mod tests {
 
     #[test]
     fn answers_other_queries_in_guest() {
-        let mut server = NameServer::new(false);
+        let mut server = NameServer::new(false, SyntheticRange::default());
         for (text, kind, code, answer) in [
             ("Api.Test.", RecordType::A, ResponseCode::NoError, "198.18.0.1"),
             ("db.", RecordType::A, ResponseCode::NoError, "198.18.0.2"),
@@ -267,7 +268,11 @@ mod tests {
     fn rejects_delimiters_in_labels() {
         for label in ["a.b", "a:1", "a b", "a\n", "*", "é"] {
             let name = Name::from_labels([label.as_bytes(), b"test"]).unwrap();
-            assert_eq!(ask(&mut NameServer::new(true), name, RecordType::A).0, ResponseCode::NXDomain, "{label:?}");
+            assert_eq!(
+                ask(&mut NameServer::new(true, SyntheticRange::default()), name, RecordType::A).0,
+                ResponseCode::NXDomain,
+                "{label:?}"
+            );
         }
     }
 
@@ -291,7 +296,7 @@ mod tests {
 
     #[test]
     fn caches_cluster_answers() {
-        let mut server = NameServer::new(true);
+        let mut server = NameServer::new(true, SyntheticRange::default());
         let now = Instant::now();
         let address = RData::A(A::new(10, 0, 0, 7));
         let pointer = RData::PTR(PTR(name("db.")));
@@ -319,7 +324,7 @@ mod tests {
 
     #[test]
     fn does_not_cache_failures() {
-        let mut server = NameServer::new(true);
+        let mut server = NameServer::new(true, SyntheticRange::default());
         for _ in 0..2 {
             let response =
                 look_up(&mut server, &query(name("db."), RecordType::A), Err(ResponseCode::ServFail), Instant::now());
@@ -330,7 +335,7 @@ mod tests {
     /// Returns the app's response to a TXT query that the supervisor answers with `upstream`.
     fn forward(transport: Transport, upstream: Option<&[u8]>) -> Message {
         let query = query(name("Api.Test."), RecordType::TXT);
-        let mut server = NameServer::new(false);
+        let mut server = NameServer::new(false, SyntheticRange::default());
         let resolution = server.resolve(&query, transport, Instant::now());
         let Some(Resolution::Forward(_, response)) = resolution else { panic!("{resolution:?}") };
         Message::from_vec(&server.complete(*response, upstream, Instant::now())).unwrap()

@@ -14,7 +14,7 @@ pub(super) mod clients;
 mod cluster;
 mod context;
 pub mod dns;
-pub(super) mod names;
+mod names;
 pub mod nat;
 mod resolver;
 mod tcp;
@@ -67,7 +67,7 @@ impl Capture {
         slots: Arc<SupervisorSlots>,
         budget: ConnectionBudget,
     ) -> io::Result<Self> {
-        let dns = Mutex::new(NameServer::new(config.settings.real_addresses));
+        let dns = Mutex::new(NameServer::new(config.settings.real_addresses, config.synthetic_range()));
         let context = Arc::new(Context { tun, slots, budget, dns });
 
         let address = config.capture_addr();
@@ -84,6 +84,10 @@ impl Capture {
             expiry: interval(EXPIRY_INTERVAL),
             _acceptor: acceptor,
         })
+    }
+
+    pub(super) fn is_synthetic(&self, address: Ipv4Addr) -> bool {
+        names::is_synthetic(address, lock(&self.context.dns).names.range)
     }
 
     pub(super) fn handle_tcp(&mut self, packet: &mut [u8], segment: &Segment) {

@@ -9,29 +9,30 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nova_proto::container::HOST_ALIAS;
+use nova_proto::guest::SyntheticRange;
 
 use crate::relay::slots::LogThrottle;
 
 /// A fixed address of [`HOST_ALIAS`], for Docker's `host-gateway` in `/etc/hosts`.
 pub(crate) const HOST_GATEWAY: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 254);
-/// The benchmarking range 198.18.0.0/15 (RFC 2544), which is not routed on the internet.
-const NETWORK: u32 = Ipv4Addr::new(198, 18, 0, 0).to_bits();
-const PREFIX_LEN: u32 = 15;
-/// Number of addresses from 198.18.0.1 that names get. The last /24 of the range is the relay's own.
-const MAX_NAMES: usize = (1 << 17) - 257;
+/// The /24 of the relay's own addresses, whatever the range of the names is.
+const RELAY_NETWORK: [u8; 3] = [198, 19, 255];
+/// Addresses that no name gets: the first, and the last /24, which in the default range is the relay's own.
+const RESERVED_ADDRESSES: usize = 257;
 /// Number of initial names that are never reassigned. Servers such as nginx resolve their upstreams once, at startup.
 const PERMANENT_NAMES: usize = 1024;
 /// Time without a query or any traffic after which an address may be reassigned.
 const MIN_IDLE_TIME: Duration = Duration::from_hours(1);
 
-/// Returns whether `address` is in the range that only has a meaning inside the guest.
-pub(crate) fn is_synthetic(address: Ipv4Addr) -> bool {
-    (address.to_bits() ^ NETWORK).leading_zeros() >= PREFIX_LEN
+/// Returns whether `address` only has a meaning inside a guest whose names are in `range`.
+pub(crate) fn is_synthetic(address: Ipv4Addr, range: SyntheticRange) -> bool {
+    range.contains(address) || address.octets().starts_with(&RELAY_NETWORK)
 }
 
 /// The two-way mapping between names and synthetic addresses.
 #[derive(Debug, Default)]
 pub(super) struct NameTable {
+    pub(super) range: SyntheticRange,
     /// Each name and the time of its last use, in address order.
     entries: Vec<(Arc<str>, Instant)>,
     indices: HashMap<Arc<str>, usize>,
@@ -41,6 +42,18 @@ pub(super) struct NameTable {
 }
 
 impl NameTable {
+    pub(super) fn new(range: SyntheticRange) -> Self {
+        Self { range, ..Self::default() }
+    }
+
+    fn capacity(&self) -> usize {
+        self.range.size() - RESERVED_ADDRESSES
+    }
+
+    fn first_address(&self) -> u32 {
+        self.range.network().to_bits() + 1
+    }
+
     /// Returns the address of the lower-case `name`, or `None` if it has none and all addresses are in use.
     pub(super) fn address_of(&mut self, name: &str, now: Instant) -> Option<Ipv4Addr> {
         let index = match self.indices.get(name) {
@@ -48,7 +61,7 @@ impl NameTable {
             None => self.assign(name.into(), now)?,
         };
         self.touch(index, now);
-        Some(Ipv4Addr::from_bits(NETWORK + 1 + u32::try_from(index).ok()?))
+        Some(Ipv4Addr::from_bits(self.first_address() + u32::try_from(index).ok()?))
     }
 
     /// Returns the name that has `address`. This counts as a use.
@@ -57,21 +70,22 @@ impl NameTable {
             return Some(HOST_ALIAS.into());
         }
 
-        let index = usize::try_from(address.to_bits().checked_sub(NETWORK + 1)?).ok()?;
+        let index = usize::try_from(address.to_bits().checked_sub(self.first_address())?).ok()?;
         let name = Arc::clone(&self.entries.get(index)?.0);
         self.touch(index, now);
         Some(name)
     }
 
     fn assign(&mut self, name: Arc<str>, now: Instant) -> Option<usize> {
-        let index = if self.entries.len() < MAX_NAMES {
+        let index = if self.entries.len() < self.capacity() {
             self.entries.push((Arc::clone(&name), now));
             self.entries.len() - 1
         } else {
             if self.full_log.is_due(now) {
                 tracing::warn!(
-                    "all {MAX_NAMES} synthetic addresses are assigned: new names take over addresses that have been \
-                     unused for an hour, or fail to resolve; use the proxy port to reach this many hosts"
+                    "all {} synthetic addresses are assigned: new names take over addresses that have been \
+                     unused for an hour, or fail to resolve; use the proxy port to reach this many hosts",
+                    self.capacity()
                 );
             }
 
@@ -106,9 +120,10 @@ mod tests {
     fn reassigns_only_idle_addresses_of_full_range() {
         let mut names = NameTable::default();
         let start = Instant::now();
-        let addresses: Vec<_> = (0..MAX_NAMES).map(|n| names.address_of(&format!("h{n}"), start).unwrap()).collect();
+        let addresses: Vec<_> =
+            (0..names.capacity()).map(|n| names.address_of(&format!("h{n}"), start).unwrap()).collect();
         assert_eq!(addresses[0], Ipv4Addr::new(198, 18, 0, 1));
-        assert_eq!(addresses[MAX_NAMES - 1], Ipv4Addr::new(198, 19, 254, 255));
+        assert_eq!(addresses[names.capacity() - 1], Ipv4Addr::new(198, 19, 254, 255));
         let soon = start + MIN_IDLE_TIME / 2;
         assert_eq!(names.address_of("new", soon), None, "the app may still use every address");
 
@@ -126,7 +141,7 @@ mod tests {
         for (address, expected) in
             [("198.17.255.255", false), ("198.18.0.0", true), ("198.19.255.255", true), ("198.20.0.0", false)]
         {
-            assert_eq!(is_synthetic(address.parse().unwrap()), expected, "{address}");
+            assert_eq!(is_synthetic(address.parse().unwrap(), SyntheticRange::default()), expected, "{address}");
         }
     }
 }

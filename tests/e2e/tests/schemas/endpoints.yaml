@@ -101,6 +101,7 @@ endpoints:
       pids_limit: 100
       shm_size: 1048576
       restart: "no"
+      synthetic_range: 11.254.0.0/16
       timeout_s: 60
       stop_signal: TERM
       stop_timeout_s: 5

@@ -213,6 +213,7 @@ fn relay() -> FileFormat {
         "boot_token": TOKEN, "link": {"unix": {"dir": "guest"}}, "host_ports": [15001], "guest_port": 15080,
         "framed": true, "proxy_port": 3128, "ingress": [{"socket": "app.sock"}], "real_addresses": true,
         "workload_ip": "10.64.3.21", "tun_source": "10.64.3.21", "has_socket_volume": true,
+        "capture": true, "synthetic_range": "11.254.0.0/16",
         "egress_sockets": [{"name": "db.sock", "dependency": "db:5432"}],
     });
     file_format("relay", vec![example], |text| RelayConfig::read(text.as_bytes()))

@@ -105,7 +105,25 @@ pub(super) fn build(boot: &BootSpec<'_>, env: &GuestEnvironment) -> Result<Guest
     if let Some(container) = boot.container {
         set_container(&mut config, container.config.clone());
     }
+    check_synthetic_range(&config)?;
     Ok(config)
+}
+
+/// Rejects a range with which the guest would fail to start.
+fn check_synthetic_range(config: &GuestConfig) -> Result<(), GuestError> {
+    let Some(range) = config.relay.synthetic_range else { return Ok(()) };
+    if !config.relay.capture {
+        return Err(GuestError::Placement("synthetic_range has no effect without an image: remove it".to_owned()));
+    }
+
+    let address = config.workload_ip;
+    if range.contains(address) {
+        let message =
+            format!("the synthetic range {range} contains the workload's address {address}: use another range");
+        return Err(GuestError::Placement(message));
+    }
+
+    Ok(())
 }
 
 /// Replaces the bare app with a container.
@@ -149,6 +167,7 @@ fn relay_settings(boot: &BootSpec<'_>, env: &GuestEnvironment) -> Result<RelaySe
         max_connections: env.capacity.relay_connections(placement).unwrap_or(DEFAULT_MAX_CONNECTIONS),
         capture: is_pod,
         real_addresses: boot.kind.has_real_addresses(),
+        synthetic_range: placement.guest.synthetic_range,
     })
 }
 

@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Service;
-use nova_kube_api::names::{self, ISOLATION_ANNOTATION, MAX_CONNECTIONS_ANNOTATION};
-use nova_model::spec::{PodSpec, Validator};
+use nova_kube_api::names::{self, ISOLATION_ANNOTATION, MAX_CONNECTIONS_ANNOTATION, SYNTHETIC_RANGE_ANNOTATION};
+use nova_model::spec::{GuestSpec, PodSpec, Validator};
 use nova_model::{Placement, TenantSettings};
 
 pub(crate) use self::info::{ContainerInfo, PodInfo};
@@ -141,6 +141,13 @@ impl Member {
             let limit = nova_model::parse_max_connections(text)
                 .map_err(|remedy| format!("the annotation {MAX_CONNECTIONS_ANNOTATION} is invalid; {remedy}"))?;
             spec.limits.insert("max_connections".to_owned(), limit.into());
+        }
+
+        if let Some(text) = pod.annotations.get(SYNTHETIC_RANGE_ANNOTATION) {
+            let range = text
+                .parse()
+                .map_err(|error| format!("the annotation {SYNTHETIC_RANGE_ANNOTATION} is invalid: {error}"))?;
+            spec.guest = Some(GuestSpec { synthetic_range: Some(range), ..GuestSpec::default() });
         }
 
         let labels = pod.labels.iter().filter(|(key, _)| is_stable_label(key));

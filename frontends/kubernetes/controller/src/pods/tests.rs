@@ -96,6 +96,13 @@ fn annotation_sets_connection_limit() {
 }
 
 #[test]
+fn annotation_sets_synthetic_range() {
+    let with_range = |text| translate(&json!({"metadata": {"annotations": {"nova.io/synthetic-range": text}}}), &[]);
+    assert_eq!(with_range("11.254.0.0/16").unwrap().spec.guest.unwrap().synthetic_range, "11.254.0.0/16".parse().ok());
+    assert!(with_range("11.254.0.0").is_err_and(|error| error.contains("from /15 to /20")));
+}
+
+#[test]
 fn accepts_any_account_and_label() {
     let labels = json!({format!("{}.example/key", "a".repeat(100)): "", "pod-template-hash": "1"});
     let mut ids = std::collections::BTreeSet::new();

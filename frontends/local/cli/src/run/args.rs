@@ -12,6 +12,7 @@ use nova_local_api::{ExposedPort, PublishedPort, WorkloadSpec};
 use nova_local_client::values::{parse_isolation, parse_millis};
 use nova_model::spec::{GuestSpec, HealthcheckSpec, MountSpec};
 use nova_proto::container::ContainerOptions;
+use nova_proto::guest::SyntheticRange;
 use nova_proto::spec::Runtime;
 use nova_registry::{PullPolicy, parse_platform};
 
@@ -85,6 +86,9 @@ pub(crate) struct RunArgs {
     /// Maximum open connections; one client can hold all but 160 [default: 4096]
     #[arg(long, value_name = "NUMBER", value_parser = nova_model::parse_max_connections)]
     max_connections: Option<u64>,
+    /// Resolve host names into this range [default: 198.18.0.0/15]
+    #[arg(long, value_name = "CIDR")]
+    synthetic_range: Option<SyntheticRange>,
 
     /// Set a variable, or pass on nova's own
     #[arg(short, long, value_name = "NAME[=VALUE]", help_heading = "Container")]
@@ -227,6 +231,7 @@ impl RunArgs {
             attach: !self.detach,
             mounts: self.mounts().cloned().collect(),
             restart: self.restart.clone(),
+            synthetic_range: self.synthetic_range,
             stop_signal: self.stop_signal.clone(),
             healthcheck: self.health.to_spec(),
             runtime: self.isolation,

@@ -118,6 +118,23 @@ fn fake_ip_needs_named_host() {
 
 #[test]
 #[ignore = "needs root and nova tools"]
+fn resolves_names_into_synthetic_range() {
+    let Some(host) = Host::enter(&resolves_names_into_synthetic_range).map(Host::rootless) else { return };
+    let flags = format!("--allow api.example.com --synthetic-range 11.254.0.0/16 {}", image(&host));
+    host.nova(&format!("{RUN} -d --name app --stop-timeout 0 {flags} sleep 9999"));
+
+    assert!(host.nova("exec app nslookup -type=a api.example.com").contains("11.254.0.1"));
+    assert!(curl(&host, "https://api.example.com/"));
+    denied(&host, "https://other.example.com/");
+
+    for (range, expected) in [("11.0.0.0/8", "from /15 to /20"), ("10.77.0.0/16", "contains")] {
+        let error = host.error(&format!("{RUN} {} true", flags.replace("11.254.0.0/16", range)));
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+#[ignore = "needs root and nova tools"]
 fn guest_trusts_private_ca() {
     const BUNDLE: &str = "etc/ssl/certs/ca-certificates.crt";
 
