@@ -33,8 +33,8 @@ func (rawCodec) Unmarshal(data []byte, message any) error {
 func (rawCodec) Name() string { return "raw" }
 
 // serveEcho runs the gRPC server for tests/interop. /test.Echo/Echo echoes each message and
-// all x- metadata. /test.Echo/Fail fails with the status code given in the message. Mirrors
-// ../python/echo.py.
+// all x- metadata. /test.Echo/Fail fails with the status code given in the message.
+// /test.Echo/Hold sends one message and reads none. Mirrors ../python/echo.py, except for Hold.
 func serveEcho(port, cert, key string) error {
 	listener, err := net.Listen("tcp", "127.0.0.1:"+port)
 	if err != nil {
@@ -53,6 +53,11 @@ func serveEcho(port, cert, key string) error {
 
 func echo(_ any, stream grpc.ServerStream) error {
 	method, _ := grpc.MethodFromServerStream(stream)
+	if strings.HasSuffix(method, "/Hold") {
+		_ = stream.SendMsg(new([]byte))
+		<-stream.Context().Done()
+		return stream.Context().Err()
+	}
 	incoming, _ := metadata.FromIncomingContext(stream.Context())
 	echoed := metadata.MD{}
 	for name, values := range incoming {
@@ -83,15 +88,7 @@ func echo(_ any, stream grpc.ServerStream) error {
 
 // callEcho makes the same calls as ../python/echo.py.
 func callEcho(file string) error {
-	text, err := os.ReadFile(file)
-	if err != nil {
-		return err
-	}
-	var task task
-	if err := json.Unmarshal(text, &task); err != nil {
-		return err
-	}
-	conn, err := task.dialEcho()
+	conn, err := dialTask(file)
 	if err != nil {
 		return err
 	}
@@ -112,7 +109,16 @@ func callEcho(file string) error {
 	return nil
 }
 
-func (t *task) dialEcho() (*grpc.ClientConn, error) {
+// dialTask returns a channel to the target of the task in file.
+func dialTask(file string) (*grpc.ClientConn, error) {
+	text, err := os.ReadFile(file)
+	if err != nil {
+		return nil, err
+	}
+	var t task
+	if err := json.Unmarshal(text, &t); err != nil {
+		return nil, err
+	}
 	base, err := url.Parse(t.Base)
 	if err != nil {
 		return nil, err
@@ -160,7 +166,7 @@ func runEchoCall(conn *grpc.ClientConn, name, method string, times int, message 
 }
 
 func stream(ctx context.Context, conn *grpc.ClientConn, method string, times int, message []byte, onMessage func([]byte)) (fields, trailers metadata.MD, err error) {
-	call, err := conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: true}, "/test.Echo/"+method)
+	call, err := openStream(ctx, conn, method)
 	if err != nil {
 		return nil, nil, err
 	}

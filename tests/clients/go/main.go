@@ -30,7 +30,7 @@ func main() {
 
 func run(args []string) error {
 	if len(args) == 0 {
-		return errors.New("commands: grpc, calls, echo, grpc-app, https-app, origin, echo-server, replica, load")
+		return errors.New("commands: grpc, calls, echo, pressure, grpc-app, https-app, origin, echo-server, replica, load")
 	}
 	flags := flag.NewFlagSet(args[0], flag.ExitOnError)
 	var dest target
@@ -59,6 +59,8 @@ func run(args []string) error {
 		return callAll(*file)
 	case "echo":
 		return callEcho(*file)
+	case "pressure":
+		return applyPressure(*file)
 	case "echo-server":
 		return serveEcho(*port, dest.cert, dest.key)
 	case "origin":

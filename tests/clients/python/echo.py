@@ -1,6 +1,7 @@
 """gRPC echo server and client for tests/interop. Mirrors ../go/echo.go."""
 
 import argparse
+import asyncio
 import hashlib
 import json
 import os
@@ -53,17 +54,17 @@ def serve(port, cert, key):
     server.wait_for_termination()
 
 
-def dial(task):
+def dial(task, api=grpc):
     base = urlsplit(task["base"])
     options = SIZE_LIMITS + [("grpc.default_authority", base.netloc), ("grpc.enable_http_proxy", int(bool(task["proxy"])))]
     address = f"ipv4:{task['connect']}:{base.port}" if task["connect"] else f"dns:///{base.netloc}"
     if task["proxy"]:
         os.environ["grpc_proxy"] = task["proxy"]
     if base.scheme == "http":
-        return grpc.insecure_channel(address, options)
+        return api.insecure_channel(address, options)
     identity = (read(task["key"]), read(task["cert"])) if task["cert"] else (None, None)
     trust = grpc.ssl_channel_credentials(read(task["ca"]), *identity)
-    return grpc.secure_channel(address, trust, options + [("grpc.ssl_target_name_override", base.hostname)])
+    return api.secure_channel(address, trust, options + [("grpc.ssl_target_name_override", base.hostname)])
 
 
 print_lock = threading.Lock()
@@ -107,13 +108,66 @@ def call_all(task):
             pool.submit(run_call, channel, "200 at once", "Echo", 2, content(5000))
 
 
+async def apply_pressure(task):
+    """Mirrors ../go/pressure.go."""
+    channel = dial(task, grpc.aio)
+    kept = []
+
+    def open_stream(method, timeout=60):
+        kept.append(channel.stream_stream(f"/test.Echo/{method}")(timeout=timeout))
+        return kept[-1]
+
+    async def hold_streams():
+        await asyncio.gather(*(open_stream("Hold").read() for _ in range(400)))
+
+    async def stall_streams(method):
+        sent, before = 0, -1
+
+        async def send(stream):
+            nonlocal sent
+            while True:
+                await stream.write(bytes(32 << 10))
+                sent += 1
+
+        senders = [asyncio.create_task(send(open_stream(method))) for _ in range(12)]
+        kept.append(senders)
+        while before != sent:
+            before = sent
+            await asyncio.sleep(0.5)
+        assert not any(sender.done() for sender in senders), "a stalled stream has ended"
+
+    async def miss_deadlines():
+        for _ in range(5):
+            codes = set(await asyncio.gather(*(open_stream("Echo", 0.3).code() for _ in range(300))))
+            # The server may see the deadline first, and cancel the stream.
+            assert codes <= {grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED}, codes
+
+    bystander = open_stream("Echo")
+    for name, step in [
+        ("open streams", hold_streams),
+        ("stalled uploads", lambda: stall_streams("Hold")),
+        ("stalled downloads", lambda: stall_streams("Echo")),
+        ("missed deadlines", miss_deadlines),
+    ]:
+        await step()
+        await bystander.write(content(2 << 20))
+        assert await bystander.read() == content(2 << 20)
+        print(json.dumps({"call": name}), flush=True)
+
+    # grpcio 1.51 hangs when it exits with stalled streams.
+    os._exit(0)
+
+
 parser = argparse.ArgumentParser()
 parser.add_argument("--port")
 parser.add_argument("--cert")
 parser.add_argument("--key")
 parser.add_argument("--task")
+parser.add_argument("--pressure", action="store_true")
 arguments = parser.parse_args()
-if arguments.task:
+if arguments.pressure:
+    asyncio.run(apply_pressure(json.loads(read(arguments.task))))
+elif arguments.task:
     call_all(json.loads(read(arguments.task)))
 else:
     serve(arguments.port, arguments.cert, arguments.key)

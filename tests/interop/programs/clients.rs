@@ -52,6 +52,13 @@ pub(crate) const CLIENTS: &[Client] = &[
     Client { name: "go-h2", http2: true, run: Runner::Program(|| go_command("calls")) },
 ];
 
+/// gRPC clients that keep many streams of one channel open or stalled, and let calls miss their deadlines.
+#[rustfmt::skip]
+pub(crate) const PRESSURE_CLIENTS: &[Client] = &[
+    Client { name: "grpc-go", http2: true, run: Runner::Program(|| go_command("pressure")) },
+    Client { name: "grpc-python", http2: true, run: Runner::Program(grpc_python_pressure) },
+];
+
 impl Client {
     pub(crate) fn by_name(name: &str) -> &'static Self {
         CLIENTS.iter().find(|client| client.name == name).unwrap_or_else(|| panic!("unknown client {name}"))
@@ -138,6 +145,12 @@ fn java(task: &Task<'_>, dir: &Path) -> Vec<Value> {
 
 fn grpc_python() -> Command {
     script(Path::new(PYTHON), "python/echo.py")
+}
+
+fn grpc_python_pressure() -> Command {
+    let mut command = grpc_python();
+    command.arg("--pressure");
+    command
 }
 
 fn node() -> Command {

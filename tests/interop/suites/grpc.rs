@@ -9,6 +9,9 @@ use nova_testkit::wait_until;
 use serde_json::{Value, json};
 
 use crate::fixture::{CLIENT_ID, Fixture, SERVICE};
+use crate::programs::clients::PRESSURE_CLIENTS;
+use crate::programs::server_env::ServerEnv;
+use crate::programs::servers::Server;
 use crate::routes::{EgressMethod, Mode, Protocol, Route, TlsMode};
 use crate::task::Target;
 use crate::trial::trials;
@@ -36,7 +39,15 @@ const CASES: [&str; 12] = [
 ];
 
 pub(crate) fn trials() -> Vec<Trial> {
-    trials![grpc_go_passes_ingress, grpc_go_passes_egress, grpcurl_is_authorized_per_method, metrics_have_grpc_status]
+    trials![
+        grpc_go_passes_ingress,
+        grpc_go_passes_egress,
+        grpcurl_is_authorized_per_method,
+        metrics_have_grpc_status,
+        channel_survives_load_from_outside,
+        channel_survives_load_between_workloads,
+        channel_survives_intercepted_load,
+    ]
 }
 
 fn start() -> (Fixture, GrpcApp) {
@@ -186,6 +197,44 @@ fn grpcurl_is_authorized_per_method() {
 
     let denied = fixture.node.expect_records(2, &[("kind", "request"), ("verdict", "deny")]);
     assert!(denied.iter().all(|record| record["grpc_status"] == json!(7)), "{denied:#?}");
+}
+
+fn channel_survives_load_from_outside() {
+    for route in [Route::In(Mode::Tcp, Protocol::Grpc), Route::In(Mode::Tls, Protocol::Http)] {
+        assert_survives_load(route, |fixture| fixture.proxied(route));
+    }
+}
+
+fn channel_survives_load_between_workloads() {
+    assert_survives_load(MTLS, |fixture| {
+        let base = fixture.proxied(MTLS).base.replace("https:", "http:");
+        Target { base, proxy: format!("http://{}", fixture.relay().proxy_addr()), ..Target::default() }
+    });
+}
+
+fn channel_survives_intercepted_load() {
+    let route = Route::Out(EgressMethod::Connect, TlsMode::Intercept);
+    assert_survives_load(route, |fixture| fixture.proxied(route));
+}
+
+/// Runs each of [`PRESSURE_CLIENTS`] against grpc-go, under a rule for `route` that inspects every call.
+fn assert_survives_load(route: Route, target: impl Fn(&Fixture) -> Target) {
+    let is_http_port = matches!(route, Route::In(_, Protocol::Http));
+    let conditions = if is_http_port { "http: {paths: ['/test.Echo/*']}" } else { "grpc: {services: [test.Echo]}" };
+    let builder = Fixture::builder().allow("echo", route, conditions);
+
+    let server = Server::by_name("grpc-go");
+    let _plain_server = server.start(ServerEnv::new(builder.ports.plain));
+    let fixture = builder.start();
+    let cert = fixture.web_certificate();
+    let _tls_server = server.start(ServerEnv::new(fixture.ports.secure).with_tls(&cert.chain_pem(), &cert.key_pem()));
+
+    for client in PRESSURE_CLIENTS {
+        let results = client.run(&target(&fixture), &[], fixture.dir());
+        let steps: Vec<_> = results.iter().map(|result| &result["call"]).collect();
+        let expected = ["open streams", "stalled uploads", "stalled downloads", "missed deadlines"];
+        assert_eq!(steps, expected, "{} {route}: {results:#?}", client.name);
+    }
 }
 
 fn run_grpcurl(fixture: &Fixture, target: &Target, args: &[&str]) -> ProcessOutput {
