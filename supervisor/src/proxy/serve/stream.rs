@@ -14,11 +14,12 @@ use hyper::body::Body;
 use nova_audit::Reason;
 use tokio::time::timeout;
 
-use super::unserved::UnservedGuard;
+use super::unserved::{UnservedGuard, record_unserved};
 use super::{CallState, DeferredRequest, NoResponseError, PrepareError, ProxySide, forward, mcp, prepare_hyper};
 use crate::cause::log_cause;
 use crate::conn::body::{InboundBody, ResponseBody, StreamDrain, is_bodiless};
 use crate::dial::HyperRequest;
+use crate::limits::memory;
 use crate::protocol::message::Message;
 
 /// Maximum send capacity reserved at a time, in bytes, so that other streams can use the rest of the connection window.
@@ -29,7 +30,7 @@ pub(super) async fn serve<S: ProxySide>(
     side: &S,
     mut request: Box<Request<InboundBody>>,
     body_drain: Rc<StreamDrain>,
-    respond: SendResponse<Bytes>,
+    mut respond: SendResponse<Bytes>,
     call: Rc<CallState>,
     pending: UnservedGuard<'_, S>,
 ) -> u32 {
@@ -41,6 +42,13 @@ pub(super) async fn serve<S: ProxySide>(
 
     side.audit().throttle(side.spec(), side.client_addr(), request.uri().path()).await;
     pending.disarm();
+
+    // Checked again, because a head can grow a thousandfold when it is rebuilt, and all streams may have been waiting.
+    if memory::is_over_budget() {
+        respond.send_reset(ErrorCode::REFUSED_STREAM);
+        record_unserved(side, Reason::LimitMemory, request.method().as_str());
+        return id;
+    }
 
     let mut watcher = StreamWatcher { call: &call, body_drain: Some(&body_drain) };
     let exchange = pin!(async {

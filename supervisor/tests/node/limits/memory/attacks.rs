@@ -2,7 +2,9 @@
 
 use nova_testkit::RAW_PORT;
 
-use super::payloads::{full_windows, h2_preamble, http1, many_streams, streams, tiny_frames, unterminated_headers};
+use super::payloads::{
+    full_windows, h2_preamble, http1, late_cookies, many_streams, streams, tiny_frames, unterminated_headers,
+};
 
 pub(super) const HTTP_PORT: u16 = 8080;
 pub(super) const GRPC_PORT: u16 = 50051;
@@ -40,7 +42,7 @@ const fn h2_attack(name: &'static str, entry: EntryPoint, payload: fn() -> Vec<u
     Attack { name, entry, connections: 7, payload }
 }
 
-pub(super) const ATTACKS: [Attack; 23] = [
+pub(super) const ATTACKS: [Attack; 24] = [
     attack("unterminated head", INGRESS, || [&b"GET /silent HTTP/1.1\r\nHost: a\r\nX: "[..], &[b'y'; 60_000]].concat()),
     attack("pipelined requests with large heads", INGRESS, || http1("GET", "/silent", 60_000, "").repeat(4)),
     attack("pipelined requests with large response heads", INGRESS, || http1("GET", "/head", 0, "").repeat(32)),
@@ -60,6 +62,7 @@ pub(super) const ATTACKS: [Attack; 23] = [
     h2_attack("all gRPC calls with unread messages", EntryPoint::Port(GRPC_PORT), || {
         full_windows("/orders.v1.Orders/Get")
     }),
+    h2_attack("waiting streams with large cookies", INGRESS, late_cookies),
     h2_attack("bodies in one-byte frames", INGRESS, tiny_frames),
     attack("unterminated CONTINUATION frames", INGRESS, unterminated_headers),
     attack("idle after SETTINGS", INGRESS, h2_preamble),

@@ -79,3 +79,19 @@ pub(super) fn full_windows(path: &str) -> Vec<u8> {
     let frames = (1..2 * 4096).step_by(2).flat_map(|stream| encode_frame(DATA, 0, stream, &[b'x'; 16_000]));
     [many_streams(4096, "POST", path, 0, 1), Vec::from_iter(frames).repeat(4)].concat()
 }
+
+/// Opens streams that wait for a body, with cookies that are small until they are joined, and then ends them together.
+pub(super) fn late_cookies() -> Vec<u8> {
+    const STREAMS: u32 = 1500;
+    let head = hpack_encode(&[(":method", "GET"), (":scheme", "http"), (":authority", "a"), (":path", "/silent")]);
+
+    // HPACK literal with incremental indexing: `cookie` and a 4,000-byte value. It gets table index 62.
+    let cookie = [&[0x60, 0x7f, 0xa1, 0x1e][..], &[b'y'; 4000]].concat();
+    let mut bytes = [h2_preamble(), encode_frame(HEADERS, END_HEADERS, 1, &[head.clone(), cookie].concat())].concat();
+
+    let block = [head, vec![0xbe; 15]].concat();
+    let streams = || (3..2 * STREAMS).step_by(2);
+    bytes.extend(streams().flat_map(|stream| encode_frame(HEADERS, END_HEADERS, stream, &block)));
+    bytes.extend(streams().flat_map(|stream| encode_frame(DATA, END_STREAM, stream, b"")));
+    bytes
+}
