@@ -15,6 +15,7 @@ pub(crate) mod links;
 pub(crate) mod memory;
 pub(crate) mod outbound_handshakes;
 pub(crate) mod ping_limiter;
+pub(crate) mod time_slice;
 pub(crate) mod turn;
 
 pub(crate) use self::fair_queue::Source;

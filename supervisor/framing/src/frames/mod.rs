@@ -74,7 +74,7 @@ const FRAME_HEADER_LEN: usize = 9;
 /// Length of an RST_STREAM frame: the header plus the error code.
 const RST_STREAM_LEN: usize = 13;
 /// A stream that is reset sooner, without a response, counts as a rapid reset. Deadlines are longer than this.
-const MIN_STREAM_AGE: Duration = Duration::from_millis(10);
+const MIN_STREAM_AGE: Duration = Duration::from_millis(1);
 /// The least number of streams that each set tracks. A read can hold this many before h2 refuses any.
 const MIN_TRACKED_STREAMS: usize = 1024;
 

@@ -7,12 +7,13 @@ use std::collections::HashMap;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 use futures_util::StreamExt;
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::FuturesUnordered;
 use h2::server::{Builder, Connection, SendResponse};
 use h2::{Reason as ErrorCode, RecvStream};
@@ -32,6 +33,7 @@ use crate::conn::HttpLimits;
 use crate::conn::body::InboundBody;
 use crate::conn::{CloseWatcher, ConnectionEvent};
 use crate::limits::memory;
+use crate::limits::time_slice::{Limited, TimeSlice};
 use crate::net::stream::PrefixedStream;
 use crate::sync::WakeFilter;
 
@@ -54,10 +56,11 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 /// An HTTP/2 connection and its open streams.
 struct Http2Server<'a, S> {
     side: &'a S,
+    slice: &'a TimeSlice,
     conn: Connection<CountedIo<PrefixedStream>, Bytes>,
     flood_signal: FloodSignal,
     rejected: RejectedStreams,
-    open_streams: FuturesUnordered<Pin<Box<dyn Future<Output = u32> + 'a>>>,
+    open_streams: FuturesUnordered<Limited<'a, LocalBoxFuture<'a, u32>>>,
     calls: HashMap<u32, Rc<CallState>, RandomState>,
     idle_timer: Pin<Box<Sleep>>,
     /// Set once GOAWAY has been sent. Requests that arrive after this deadline are refused.
@@ -93,8 +96,10 @@ pub(super) async fn serve(
     };
 
     close_watcher.replay_stage();
+    let slice = TimeSlice::new();
     let mut server = Http2Server {
         side,
+        slice: &slice,
         conn,
         flood_signal,
         rejected,
@@ -135,6 +140,8 @@ fn builder(limits: &HttpLimits) -> Builder {
 impl<'a, S: ProxySide> Http2Server<'a, S> {
     async fn run(&mut self, close_watcher: &mut CloseWatcher) -> ServeOutcome {
         let set_busy = close_watcher.activity();
+        let (side, slice) = (self.side, self.slice);
+        let mut is_busy = false;
         loop {
             // h2 does not wake its task after `graceful_shutdown`, so each event starts with a new filter.
             let mut filter = WakeFilter::default();
@@ -155,18 +162,23 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
                     ConnectionEvent::PolicyChanged if self.side.is_still_allowed() => self.abort_revoked(),
                     ConnectionEvent::PolicyChanged => return ServeOutcome::new(Reason::PolicyRevoked),
                 },
+                () = slice.renew(&side.spec().pod_uid), if is_busy => is_busy = false,
                 outcome = poll_fn(|cx| {
                     let outcome = self.poll_streams(&mut filter, cx);
                     set_busy(!self.open_streams.is_empty());
                     outcome
-                }) => return outcome,
+                }), if !is_busy => match outcome {
+                    Some(outcome) => return outcome,
+                    None => is_busy = true,
+                },
             }
         }
     }
 
-    /// Accepts and serves streams until the connection ends. Many wakeups concern only a stream, so `filter` guards the
-    /// connection's own poll.
-    fn poll_streams(&mut self, filter: &mut WakeFilter, cx: &mut Context<'_>) -> Poll<ServeOutcome> {
+    /// Accepts and serves streams until the connection ends, or until its time slice does, which yields `None`. Many
+    /// wakeups concern only a stream, so `filter` guards the connection's own poll.
+    fn poll_streams(&mut self, filter: &mut WakeFilter, cx: &mut Context<'_>) -> Poll<Option<ServeOutcome>> {
+        self.slice.restart();
         while self.flood_signal.get().is_none() {
             while let Poll::Ready(Some(id)) = self.open_streams.poll_next_unpin(cx) {
                 self.on_stream_end(id);
@@ -174,20 +186,14 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
                     self.conn.graceful_shutdown();
                     *filter = WakeFilter::default();
                 }
-
-                // Thousands of streams can end at once, without any I/O that would make the task yield.
-                ready!(coop::poll_proceed(cx)).made_progress();
             }
 
             // Polled before accepting, so that a steady flow of requests cannot postpone the shutdown.
             while self.open_streams.is_empty() && self.idle_timer.as_mut().poll(cx).is_ready() {
                 if self.goaway_deadline.is_some() {
                     let was_idle = self.graceful_reason == Reason::Done;
-                    return Poll::Ready(ServeOutcome::new(if was_idle {
-                        Reason::IdleTimeout
-                    } else {
-                        self.graceful_reason
-                    }));
+                    let reason = if was_idle { Reason::IdleTimeout } else { self.graceful_reason };
+                    return Poll::Ready(Some(ServeOutcome::new(reason)));
                 }
 
                 self.go_away(Reason::Done);
@@ -195,13 +201,13 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
             }
 
             // Accepting from h2's buffer does no I/O, so yield if the streams have used up the task's budget.
-            drop(ready!(coop::poll_proceed(cx)));
+            let Poll::Ready(_) = coop::poll_proceed(cx) else { break };
             match filter.poll(cx, |cx| self.conn.poll_accept(cx)) {
                 Poll::Ready(Some(Ok((request, respond)))) => self.start_stream(request, respond),
-                Poll::Ready(Some(Err(error))) => return Poll::Ready(error_outcome(&error)),
+                Poll::Ready(Some(Err(error))) => return Poll::Ready(Some(error_outcome(&error))),
                 Poll::Ready(None) => {
                     self.client_closed = true;
-                    return Poll::Ready(ServeOutcome::new(self.graceful_reason));
+                    return Poll::Ready(Some(ServeOutcome::new(self.graceful_reason)));
                 }
                 Poll::Pending => {
                     // All valid requests are marked as delivered by now, so only rejected streams remain.
@@ -211,8 +217,17 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
                     break;
                 }
             }
+
+            if self.slice.is_over() {
+                break;
+            }
         }
-        self.flood_signal.get().map_or(Poll::Pending, |flood| Poll::Ready(flood_outcome(flood)))
+
+        match self.flood_signal.get() {
+            Some(flood) => Poll::Ready(Some(flood_outcome(flood))),
+            None if self.slice.is_over() => Poll::Ready(None),
+            None => Poll::Pending,
+        }
     }
 
     /// Sends GOAWAY and sets a deadline.
@@ -256,7 +271,8 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
         let (head, body) = request.into_parts();
         let (body, body_drain) = InboundBody::from_h2(body, &head.headers);
         let request = Box::new(Request::from_parts(head, body));
-        self.open_streams.push(Box::pin(stream::serve(self.side, request, body_drain, respond, call, pending)));
+        let stream = stream::serve(self.side, request, body_drain, respond, call, pending);
+        self.open_streams.push(self.slice.limit(Box::pin(stream)));
     }
 
     /// Audits a stream that h2 rejected itself, because it was malformed or exceeded the stream limit.
@@ -314,9 +330,20 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
             self.record_rejected(rejection);
         }
 
+        let pod = &self.side.spec().pod_uid;
+        self.slice.restart();
+
         // After EOF, h2 yields no more requests, even those that it had already received.
         while self.rejected.next_dropped().is_some() {
             unserved::record_unserved(self.side, outcome.reason, "");
+            self.slice.renew(pod).await;
+        }
+
+        // Each stream writes its audit record when it is dropped.
+        drop(self.conn);
+        for stream in self.open_streams {
+            drop(stream);
+            self.slice.renew(pod).await;
         }
     }
 }
