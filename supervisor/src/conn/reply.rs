@@ -2,7 +2,7 @@
 //! about the node to external clients.
 
 use bytes::Bytes;
-use http::{HeaderName, HeaderValue, Response, StatusCode, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use http_body_util::Full;
 use nova_audit::{PublicReason, Reason};
 use nova_framing::RejectionDiagnostic;
@@ -201,6 +201,14 @@ fn problem_response(record: &mut Entry, public: PublicReason, call: Option<&str>
     }
 
     response
+}
+
+/// Returns the trailers for a gRPC response whose upstream has gone.
+pub(crate) fn unavailable_trailers() -> HeaderMap {
+    let mut trailers = HeaderMap::new();
+    trailers.insert("grpc-status", HeaderValue::from_static("14"));
+    trailers.insert("grpc-message", HeaderValue::from_static("upstream closed the connection or timed out"));
+    trailers
 }
 
 /// Builds a gRPC Trailers-Only response. For guests the message includes the call, because gRPC libraries choose the

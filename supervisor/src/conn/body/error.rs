@@ -48,6 +48,15 @@ impl BodyError {
         Self::InvalidTrailers { reason, source: h2::Reason::PROTOCOL_ERROR.into() }
     }
 
+    /// Returns whether an HTTP/2 upstream has closed its connection, or the response has timed out.
+    pub(crate) fn is_upstream_lost(&self) -> bool {
+        match self {
+            Self::UpstreamHttp2(error) => error.is_io() || (error.is_go_away() && error.is_remote()),
+            Self::TimedOut => true,
+            _ => false,
+        }
+    }
+
     /// Returns the HTTP/2 error code with which to reset the stream.
     pub(crate) fn code(&self) -> h2::Reason {
         if matches!(self, Self::ClientHttp1(_)) {

@@ -18,6 +18,7 @@ use super::unserved::{UnservedGuard, record_unserved};
 use super::{CallState, DeferredRequest, NoResponseError, PrepareError, ProxySide, forward, mcp, prepare_hyper};
 use crate::cause::log_cause;
 use crate::conn::body::{InboundBody, ResponseBody, StreamDrain, is_bodiless};
+use crate::conn::reply::{ErrorFormat, unavailable_trailers};
 use crate::dial::HyperRequest;
 use crate::limits::memory;
 use crate::protocol::message::Message;
@@ -145,13 +146,14 @@ async fn handle_request(
 
     // These responses have no body, even if the upstream has not ended its stream yet.
     let end_of_stream = is_head || is_bodiless(head.status) || body.is_end_stream();
+    let is_grpc = ErrorFormat::from_headers(&head.headers) == ErrorFormat::Grpc;
     let mut stream = respond.send_response(Response::from_parts(head, ()), end_of_stream)?;
 
     if end_of_stream {
         return Ok(());
     }
 
-    let sent = send_body(body, &mut stream, watcher, side.limits().response_timeout).await;
+    let sent = send_body(body, is_grpc, &mut stream, watcher, side.limits().response_timeout).await;
     sent.or_else(|interrupt| interrupt.finish(|code| stream.send_reset(code)))
 }
 
@@ -181,6 +183,7 @@ fn send_continue(respond: &mut SendResponse<Bytes>) -> Result<(), h2::Error> {
 /// Sends a response body, propagating the client's flow control to the upstream as backpressure.
 async fn send_body(
     mut body: ResponseBody,
+    is_grpc: bool,
     stream: &mut SendStream<Bytes>,
     watcher: &mut StreamWatcher<'_>,
     stall_timeout: Duration,
@@ -194,6 +197,10 @@ async fn send_body(
         let frame = match frame {
             None => return Ok(stream.send_data(Bytes::new(), true)?),
             Some(Ok(frame)) => frame,
+            // No reset code maps to UNAVAILABLE, which is what a client reports when it loses a server itself.
+            Some(Err(error)) if is_grpc && error.is_upstream_lost() => {
+                return Ok(stream.send_trailers(unavailable_trailers())?);
+            }
             Some(Err(error)) => {
                 stream.send_reset(error.code());
                 return Ok(());
@@ -321,7 +328,7 @@ mod tests {
         let call = CallState::default();
         let mut watcher = StreamWatcher { call: &call, body_drain: None };
         let body = ResponseBody::Text(Full::new(Bytes::from_static(b"never taken")));
-        let interrupt = send_body(body, &mut stream, &mut watcher, Duration::from_millis(50)).await;
+        let interrupt = send_body(body, false, &mut stream, &mut watcher, Duration::from_millis(50)).await;
         assert!(matches!(interrupt, Err(InterruptedError::Aborted)));
     }
 }

@@ -201,3 +201,27 @@ fn app_protocol_error_fails_only_its_call() {
     case_index.store(violations.len(), Ordering::SeqCst);
     assert_eq!(unary(&mut h2, 99, GET).status(), 200, "the client connection should stay usable");
 }
+
+#[test]
+fn lost_app_is_unavailable() {
+    let node = Node::start_with(options());
+    node.guest(POD_A).serve(|link, _| {
+        let Ok(mut h2) = H2Conn::server(link) else { return };
+        while let Ok(event) = h2.next_event() {
+            match event {
+                Event::Headers { stream, .. } => h2.headers(stream, OK_HEAD, false),
+                _ => return,
+            }
+        }
+    });
+
+    let mut h2 = connect_as_x(&node);
+    h2.headers(1, &head(GET, &[]), false);
+    assert!(matches!(h2.next_event().unwrap(), Event::Headers { end: false, .. }));
+
+    h2.data(1, &message("exit"), false);
+    let event = h2.next_event().unwrap();
+    let Event::Headers { fields, end: true, .. } = &event else { panic!("{event:?}") };
+    assert_eq!(find_field(fields, "grpc-status"), Some("14"));
+    node.expect_record(&[("kind", "request"), ("close", "upstream_closed")]);
+}
