@@ -39,8 +39,13 @@ impl LeafCache {
     ///
     /// # Errors
     /// Fails if the CA does not cover `host`, or if issuing the certificate fails.
-    pub fn config(&self, ca: &Arc<PodCa>, host: &str, alpn: &[&[u8]]) -> Result<Arc<ServerConfig>, IdentityError> {
-        let now = SystemTime::now();
+    pub fn config(
+        &self,
+        ca: &Arc<PodCa>,
+        host: &str,
+        alpn: &[&[u8]],
+        now: SystemTime,
+    ) -> Result<Arc<ServerConfig>, IdentityError> {
         let mut endpoints = self.endpoints.borrow_mut();
         if !endpoints.contains_key(&key(ca)) {
             endpoints.retain(|_, endpoint| endpoint.ca.strong_count() > 0);
@@ -55,7 +60,7 @@ impl LeafCache {
             return Ok(Arc::clone(&leaf.config));
         }
 
-        let leaf = ca.issue(host)?;
+        let leaf = ca.issue(host, now)?;
         let certificate = Arc::new(SingleCertAndKey::from(leaf.certified_key));
         let config = port_config(certificate, ClientAuth::Anonymous, TlsVersions::Tls12And13, alpn)
             .map_err(|_| IdentityError::Crypto { operation: "configure TLS" })?;
@@ -101,25 +106,25 @@ mod tests {
         let cache = LeafCache::default();
         let one = ca("*.test");
         let other = ca("*.test");
-        let first = cache.config(&one, "a.test", &[]).unwrap();
-        assert!(Arc::ptr_eq(&first, &cache.config(&one, "a.test", &[]).unwrap()));
-        assert!(!Arc::ptr_eq(&first, &cache.config(&one, "b.test", &[]).unwrap()));
-        assert!(!Arc::ptr_eq(&first, &cache.config(&other, "a.test", &[]).unwrap()));
-        assert!(cache.config(&one, "a.other", &[]).is_err());
+        let first = cache.config(&one, "a.test", &[], SystemTime::now()).unwrap();
+        assert!(Arc::ptr_eq(&first, &cache.config(&one, "a.test", &[], SystemTime::now()).unwrap()));
+        assert!(!Arc::ptr_eq(&first, &cache.config(&one, "b.test", &[], SystemTime::now()).unwrap()));
+        assert!(!Arc::ptr_eq(&first, &cache.config(&other, "a.test", &[], SystemTime::now()).unwrap()));
+        assert!(cache.config(&one, "a.other", &[], SystemTime::now()).is_err());
     }
 
     #[test]
     fn reissues_leaf_after_clock_goes_back() {
         let cache = LeafCache::default();
         let ca = ca("*.test");
-        let first = cache.config(&ca, "a.test", &[]).unwrap();
+        let first = cache.config(&ca, "a.test", &[], SystemTime::now()).unwrap();
 
         for leaf in cache.endpoints.borrow_mut().values_mut().flat_map(|endpoint| endpoint.leaves.values_mut()) {
             leaf.issued_at += Duration::from_secs(8 * 86_400);
             leaf.renew_after += Duration::from_secs(8 * 86_400);
         }
 
-        assert!(!Arc::ptr_eq(&first, &cache.config(&ca, "a.test", &[]).unwrap()));
+        assert!(!Arc::ptr_eq(&first, &cache.config(&ca, "a.test", &[], SystemTime::now()).unwrap()));
     }
 
     #[test]
@@ -127,18 +132,18 @@ mod tests {
         let cache = LeafCache::default();
         let one = ca("*.test");
         let other = ca("*.test");
-        let other_config = cache.config(&other, "a.test", &[]).unwrap();
+        let other_config = cache.config(&other, "a.test", &[], SystemTime::now()).unwrap();
 
         for number in 0..2 * MAX_LEAVES {
-            cache.config(&one, &format!("n{number}.test"), &[]).unwrap();
+            cache.config(&one, &format!("n{number}.test"), &[], SystemTime::now()).unwrap();
         }
 
         assert!(cache.endpoints.borrow().values().all(|endpoint| endpoint.leaves.len() <= MAX_LEAVES));
-        let cached = cache.config(&other, "a.test", &[]).unwrap();
+        let cached = cache.config(&other, "a.test", &[], SystemTime::now()).unwrap();
         assert!(Arc::ptr_eq(&other_config, &cached), "another endpoint's leaf should not be evicted");
 
         drop(one);
-        cache.config(&ca("*.test"), "a.test", &[]).unwrap();
+        cache.config(&ca("*.test"), "a.test", &[], SystemTime::now()).unwrap();
         assert!(cache.endpoints.borrow().len() <= 2, "a dropped CA's leaves should be removed");
     }
 }

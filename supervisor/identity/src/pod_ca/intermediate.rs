@@ -67,7 +67,7 @@ impl Intermediate {
             self.chain.iter().chain([&self.root]).find_map(permitted_host).unwrap_or_else(|| PROBE_HOST.to_owned());
         let names = BTreeSet::from([host.clone()]);
         let ca = PodCa::generate(Some(self), PROBE_LIFETIME, "probe", &names, SystemTime::now())?;
-        let leaf = ca.issue(&host)?;
+        let leaf = ca.issue(&host, SystemTime::now())?;
         let (leaf, intermediates) = leaf.certified_key.cert.split_first().ok_or("no certificate")?;
         let anchor = webpki::anchor_from_trusted_cert(&ca.trust_anchor)?;
         let leaf = webpki::EndEntityCert::try_from(leaf)?;

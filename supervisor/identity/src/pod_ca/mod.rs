@@ -265,9 +265,8 @@ impl PodCa {
     /// Issues a leaf for exactly `host`, with a fresh key.
     ///
     /// # Errors
-    /// Fails if the CA is not currently valid or does not cover `host`, or if key generation or signing fails.
-    pub fn issue(&self, host: &str) -> Result<PodLeaf, IdentityError> {
-        let now = SystemTime::now();
+    /// Fails if the CA is not valid at `now` or does not cover `host`, or if key generation or signing fails.
+    pub fn issue(&self, host: &str, now: SystemTime) -> Result<PodLeaf, IdentityError> {
         if !self.covers(host) || self.is_invalid_at(now) {
             return Err(IdentityError::NotCovered { host: host.to_owned() });
         }

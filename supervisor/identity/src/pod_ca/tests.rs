@@ -31,14 +31,18 @@ fn enforces_name_constraints() {
     let uncovered = ["xapi.test", "test", "evil.test", ""].map(|host| (host, false));
     for (host, covered) in covered.into_iter().chain(uncovered) {
         assert_eq!(pod_ca.covers(host), covered, "{host}");
-        assert_eq!(pod_ca.issue(host).is_ok_and(|leaf| verify(&pod_ca, &leaf).is_ok()), covered, "{host}");
+        assert_eq!(
+            pod_ca.issue(host, SystemTime::now()).is_ok_and(|leaf| verify(&pod_ca, &leaf).is_ok()),
+            covered,
+            "{host}"
+        );
     }
 
     // The certificate enforces the constraints too, so clients reject a leaf that bypassed our own check.
     let wider = PodCa { names: names(&["test"]), ..ca(&["api.test"]) };
-    assert!(verify(&wider, &wider.issue("api.test").unwrap()).is_ok());
+    assert!(verify(&wider, &wider.issue("api.test", SystemTime::now()).unwrap()).is_ok());
 
-    let forged = wider.issue("evil.test").unwrap();
+    let forged = wider.issue("evil.test", SystemTime::now()).unwrap();
     assert!(matches!(verify(&wider, &forged), Err(webpki::Error::NameConstraintViolation)));
 }
 
@@ -52,14 +56,14 @@ fn minimizes_name_constraints() {
 fn expired_ca_cannot_issue() {
     let expired =
         PodCaIssuer::self_signed(Duration::ZERO).create_ca("x", &names(&["api.test"]), SystemTime::now()).unwrap();
-    assert!(expired.issue("api.test").is_err());
+    assert!(expired.issue("api.test", SystemTime::now()).is_err());
 }
 
 #[test]
 fn accepts_long_workload_name() {
     let issuer = PodCaIssuer::self_signed(Duration::from_secs(60));
     let pod_ca = issuer.create_ca(&"w".repeat(63), &names(&["api.test"]), SystemTime::now());
-    assert!(pod_ca.unwrap().issue("api.test").is_ok());
+    assert!(pod_ca.unwrap().issue("api.test", SystemTime::now()).is_ok());
 }
 
 #[test]
@@ -177,7 +181,7 @@ fn honors_intermediate_name_constraints() {
     let ca_issuer = open(&[&corp, &root], &corp.key, 0o400).unwrap();
     for (host, is_trusted) in [("api.corp.test", true), ("api.test", false)] {
         let pod_ca = ca_issuer.create_ca("x", &names(&[host]), SystemTime::now()).unwrap();
-        assert_eq!(verify(&pod_ca, &pod_ca.issue(host).unwrap()).is_ok(), is_trusted, "{host}");
+        assert_eq!(verify(&pod_ca, &pod_ca.issue(host, SystemTime::now()).unwrap()).is_ok(), is_trusted, "{host}");
     }
 }
 
@@ -199,7 +203,7 @@ fn keeps_intermediate_after_failed_reload() {
         let error = ca_issuer.reload().unwrap_err().to_string();
         assert!(error.contains("keeping the previous intermediate"), "{error}");
         let pod_ca = ca_issuer.create_ca("x", &names(&["api.test"]), SystemTime::now()).unwrap();
-        assert!(verify(&pod_ca, &pod_ca.issue("api.test").unwrap()).is_ok());
+        assert!(verify(&pod_ca, &pod_ca.issue("api.test", SystemTime::now()).unwrap()).is_ok());
     }
 
     files.write(&[&good, &root], &good.key, 0o400);
@@ -302,5 +306,5 @@ fn reissued_root_stays_compatible() {
     ca_issuer.reload().unwrap();
     let after = create_ca();
     assert!(after.trust_anchor != before.trust_anchor && after.version > before.version);
-    assert!(verify(&before, &after.issue("api.test").unwrap()).is_ok());
+    assert!(verify(&before, &after.issue("api.test", SystemTime::now()).unwrap()).is_ok());
 }

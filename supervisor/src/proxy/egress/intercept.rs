@@ -9,7 +9,7 @@
 //! (`limit_connections`). Nothing is signed without a permit.
 
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use nova_audit::{CaRejection, Detail, DetailCode, Reason};
 use nova_model::host::Host;
@@ -155,11 +155,12 @@ async fn handshake(
 }
 
 fn leaf_config(guest: &GuestConnection, host: &Host) -> Result<std::sync::Arc<rustls::ServerConfig>, InterceptError> {
-    let ca = trust::signing_ca(guest, host.as_str()).map_err(|trust::NoCaError(reason, detail)| InterceptError {
-        detail: detail.map(Detail::Code),
-        ..failure(reason)
+    // One time for both steps, since the CA could expire between them.
+    let now = SystemTime::now();
+    let ca = trust::signing_ca(guest, host.as_str(), now).map_err(|trust::NoCaError(reason, detail)| {
+        InterceptError { detail: detail.map(Detail::Code), ..failure(reason) }
     })?;
-    guest.egress.leaves.config(&ca, host.as_str(), ALPN).map_err(|error| {
+    guest.egress.leaves.config(&ca, host.as_str(), ALPN, now).map_err(|error| {
         tracing::error!(%error, "failed to issue leaf certificate");
         failure(Reason::InterceptNeedsRestart)
     })

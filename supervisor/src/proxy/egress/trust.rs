@@ -159,20 +159,19 @@ fn current_cas(egress: &Egress, endpoint: &Endpoint, spec: &EndpointSpec) -> Res
 /// The audit reason and detail when no pod CA can sign for a host.
 pub(super) struct NoCaError(pub(super) Reason, pub(super) Option<DetailCode>);
 
-/// Returns the pod CA that can sign for `host`.
+/// Returns the pod CA that can sign for `host` at `now`.
 ///
 /// A self-signed CA is usable only if it was sent to the guest. Under an operator root that the guest already trusts, a
 /// CA can be issued at any time, such as when rules add names or after a supervisor restart.
-pub(super) fn signing_ca(guest: &GuestConnection, host: &str) -> Result<Arc<PodCa>, NoCaError> {
+pub(super) fn signing_ca(guest: &GuestConnection, host: &str, now: SystemTime) -> Result<Arc<PodCa>, NoCaError> {
     let cell = &guest.endpoint.pod_ca;
     let egress = &guest.egress;
-    let found = cell.signer(host, SystemTime::now());
+    let found = cell.signer(host, now);
     if egress.pod_cas.has_operator_root() && !(found.is_some() && cell.uses_current_intermediate(&egress.pod_cas)) {
         let policy = egress.policy.load().ok_or(NoCaError(Reason::NoPolicy, None))?;
         renew(egress, &guest.endpoint, &policy, &guest.spec).map_err(|reason| NoCaError(reason, None))?;
     }
 
-    let now = SystemTime::now();
     cell.signer(host, now).ok_or_else(|| {
         let detail = match cell.next_change() {
             None => DetailCode::CaNotRequested,
