@@ -129,14 +129,21 @@ pub(crate) fn wants_trailers(headers: &impl Headers) -> bool {
 ///
 /// Those in `trusted` stay. A proxy that forwards its client's `Connection` header must not lose that client's address.
 pub(crate) fn strip_connection_options(headers: &mut impl Headers, trusted: &[HeaderName]) {
-    let to_remove: Vec<HeaderName> = list_elements(headers, header::CONNECTION)
+    let mut listed: Vec<HeaderName> = list_elements(headers, header::CONNECTION)
         .filter(|name| !is_hop_by_hop(name.as_bytes()))
         .filter_map(|name| HeaderName::from_bytes(name.as_bytes()).ok())
         .filter(|name| name != header::HOST && name != header::CONTENT_LENGTH && !trusted.contains(name))
         .collect();
-    for name in to_remove {
-        headers.unset(name);
+    if listed.is_empty() {
+        return;
     }
+
+    // A head can have thousands of both options and fields, so comparing each pair would hold up the thread.
+    listed.sort_unstable_by(|left, right| left.as_str().cmp(right.as_str()));
+    headers.unset_if(|name| {
+        let lower_case = name.iter().map(u8::to_ascii_lowercase);
+        listed.binary_search_by(|option| option.as_str().bytes().cmp(lower_case.clone())).is_ok()
+    });
 }
 
 /// Removes hop-by-hop headers, except those in `trusted`.
