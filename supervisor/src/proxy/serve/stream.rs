@@ -153,7 +153,12 @@ async fn handle_request(
         return Ok(());
     }
 
-    let sent = send_body(body, is_grpc, &mut stream, watcher, side.limits().response_timeout).await;
+    // A client that has been denied may not hold its stream for as long as an allowed one.
+    let limits = side.limits();
+    let is_error = matches!(body, ResponseBody::Text(_));
+    let stall_timeout = if is_error { limits.request_head.head_timeout } else { limits.response_timeout };
+
+    let sent = send_body(body, is_grpc, &mut stream, watcher, stall_timeout).await;
     sent.or_else(|interrupt| interrupt.finish(|code| stream.send_reset(code)))
 }
 

@@ -188,3 +188,14 @@ fn reset_restores_connection_window() {
     assert_eq!(h2.round_trip(101, "GET", "/v1/orders/1").status(), 200);
     node.expect_records(48, &[("kind", "request"), ("method", "POST"), ("close", "aborted")]);
 }
+
+#[test]
+fn resets_stalled_denial() {
+    let node = Node::start_with(options().with_limits("service-a", serde_json::json!({"header_timeout_ms": 500})));
+    let mut h2 = connect_as_x(&node);
+    h2.settings(&[(4, 0)]);
+
+    h2.headers(1, &request_headers("GET", "/admin"), true);
+    let response = h2.read_response(1);
+    assert_eq!((response.status(), response.reset), (403, Some(CANCEL)));
+}
