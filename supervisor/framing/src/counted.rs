@@ -187,6 +187,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for CountedIo<S> {
             };
         }
 
+        if this.frames.borrow_mut().should_delay_read() {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+
         let before = buf.filled().len();
         ready!(Pin::new(&mut this.inner).poll_read(cx, buf))?;
 

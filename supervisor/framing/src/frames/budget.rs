@@ -5,7 +5,7 @@ use std::time::Instant;
 /// The streams that a peer may have open on one connection, and may reset early.
 ///
 /// Only a *rapid* reset counts: that of a stream which has just been opened, or is not open at all. A stream that got a
-/// response, or waited for one, earns a further reset instead. Missed deadlines therefore never exhaust the budget.
+/// response, or waited for one, earns a further reset instead, which does not expire.
 #[derive(Debug, Clone, Copy)]
 pub struct StreamBudget {
     /// Concurrent streams. A peer may reset all of them at once.

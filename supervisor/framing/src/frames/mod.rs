@@ -75,8 +75,8 @@ const FRAME_HEADER_LEN: usize = 9;
 const RST_STREAM_LEN: usize = 13;
 /// A stream that is reset sooner, without a response, counts as a rapid reset. Deadlines are longer than this.
 const MIN_STREAM_AGE: Duration = Duration::from_millis(1);
-/// The least number of streams that each set tracks. A read can hold this many before h2 refuses any.
-const MIN_TRACKED_STREAMS: usize = 1024;
+/// The least number of streams that each set tracks. One turn of a task reads fewer than this.
+const MIN_TRACKED_STREAMS: usize = 4096;
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -110,8 +110,10 @@ pub struct FrameTracker {
     resets: TokenBucket,
     control: TokenBucket,
     headers_budget: u32,
-    /// The size limit of each set of streams.
-    max_tracked: usize,
+    /// The streams that the peer may have open, if it is a client.
+    max_streams: usize,
+    /// Whether a request has been delivered since the last call of [`Self::should_delay_read`].
+    has_delivered: bool,
     /// The stream whose header block is being received.
     pending_headers: Option<PendingHeaders>,
     /// Client streams with complete headers that have not been delivered as requests.
@@ -148,7 +150,8 @@ impl FrameTracker {
             control: TokenBucket::new(CONTROL_BURST, CONTROL_PER_SECOND, now),
             headers_budget: 0,
             pending_headers: None,
-            max_tracked: MIN_TRACKED_STREAMS,
+            max_streams: 0,
+            has_delivered: false,
             undelivered: BTreeSet::new(),
             unanswered: BTreeMap::new(),
             highest_stream_id: 0,
@@ -165,10 +168,26 @@ impl FrameTracker {
     /// Scales the budgets to the peer's streams.
     pub(crate) fn set_stream_budget(&mut self, budget: StreamBudget) {
         self.resets = TokenBucket::new(budget.max_streams, budget.resets_per_second, self.resets.last_refill);
-        self.max_tracked = MIN_TRACKED_STREAMS + budget.max_streams as usize;
+        self.max_streams = budget.max_streams as usize;
+
+        // After a stall, all the calls that have missed their deadlines meanwhile are read together with their resets.
+        self.resets.capacity = u32::MAX;
 
         // All stalled streams may resume at once, each with a WINDOW_UPDATE.
         self.control.capacity = CONTROL_BURST.saturating_add(budget.max_streams.saturating_mul(CONTROL_PER_PAYLOAD));
+    }
+
+    /// Returns the size limit of each set of streams.
+    fn max_tracked(&self) -> usize {
+        MIN_TRACKED_STREAMS + self.max_streams
+    }
+
+    /// Returns whether h2 should deliver more of the requests that it has before it reads further ones.
+    ///
+    /// h2 reads all that it can for each request that it delivers, and reset streams do not count against its stream
+    /// limit. A read is delayed only after a delivery, so the connection always makes progress.
+    pub(crate) fn should_delay_read(&mut self) -> bool {
+        std::mem::take(&mut self.has_delivered) && self.undelivered.len() >= self.max_streams
     }
 
     /// Returns the number of frames received since the previous call.
@@ -324,7 +343,7 @@ impl FrameTracker {
     fn on_end_stream(&mut self, stream: u32) {
         if self.peer == PeerRole::Server {
             self.ended.insert(stream);
-            if self.ended.len() > self.max_tracked {
+            if self.ended.len() > self.max_tracked() {
                 self.ended.pop_first();
             }
         }
@@ -332,6 +351,7 @@ impl FrameTracker {
 
     /// Marks a client stream as delivered. From here on the request has its own audit record.
     pub(crate) fn mark_delivered(&mut self, stream: u32) {
+        self.has_delivered = true;
         self.undelivered.remove(&stream);
         self.rejected.retain(|(id, _)| *id != stream);
     }
@@ -354,7 +374,7 @@ impl FrameTracker {
         }
 
         self.pending_headers = Some(PendingHeaders { stream, is_last: flags & END_HEADERS != 0 });
-        if self.unanswered.len() < self.max_tracked {
+        if self.unanswered.len() < self.max_tracked() {
             self.unanswered.insert(stream, now);
         }
     }
@@ -362,7 +382,7 @@ impl FrameTracker {
     /// Records the stream of a HEADERS frame from the client, and returns whether it is new.
     fn track(&mut self, stream: u32) -> bool {
         let is_new = stream > self.highest_stream_id;
-        if is_new && self.open.len() < self.max_tracked {
+        if is_new && self.open.len() < self.max_tracked() {
             self.open.insert(stream);
         }
         self.highest_stream_id = self.highest_stream_id.max(stream);
@@ -378,7 +398,7 @@ impl FrameTracker {
     /// Called at a frame boundary. Queues the pending stream if that frame completed its header block.
     fn finish_header_block(&mut self) {
         let Some(headers) = self.pending_headers.take_if(|headers| headers.is_last) else { return };
-        if self.undelivered.len() == self.max_tracked {
+        if self.undelivered.len() == self.max_tracked() {
             self.undelivered.pop_first();
         }
         self.undelivered.insert(headers.stream);

@@ -105,6 +105,22 @@ fn reset_in_rounds(age: Duration, is_answered: bool) -> Result<(), FloodReason> 
 }
 
 #[test]
+fn delays_reads_only_while_backlog_shrinks() {
+    let now = Instant::now();
+    let mut frames = client_tracker(now);
+    frames.set_stream_budget(StreamBudget::for_client(100, false));
+    frames.on_received(&for_streams(HEADERS, END_HEADERS, 0, 101), now).unwrap();
+    frames.on_received(&frame(PING, 0, 8), now).unwrap();
+
+    frames.mark_delivered(1);
+    assert!(frames.should_delay_read());
+    assert!(!frames.should_delay_read(), "h2 may never deliver the others");
+
+    frames.mark_delivered(3);
+    assert!(!frames.should_delay_read());
+}
+
+#[test]
 fn counts_only_rapid_resets() {
     assert_eq!(reset_in_rounds(MIN_STREAM_AGE, false), Ok(()));
     assert_eq!(reset_in_rounds(Duration::ZERO, true), Ok(()));

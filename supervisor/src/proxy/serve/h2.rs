@@ -129,7 +129,8 @@ fn builder(limits: &HttpLimits) -> Builder {
         // charged to the connection, which applies backpressure instead.
         .data_frame_budget(usize::MAX)
         .max_header_list_size(u32::try_from(limits.request_head.head_bytes).unwrap_or(u32::MAX))
-        .max_pending_accept_reset_streams(limits.max_streams as usize)
+        // h2 would count missed deadlines too. `CountedIo` limits rapid resets, and stops reading behind a backlog.
+        .max_pending_accept_reset_streams(usize::MAX)
         // Late frames for a stream that h2 has forgotten count as client errors.
         .max_concurrent_reset_streams(limits.max_streams as usize)
         .max_local_error_reset_streams(Some(MAX_LOCAL_RESETS));

@@ -175,6 +175,28 @@ fn survives_resets_of_forwarded_streams() {
 
 #[test]
 #[ignore = "stress: needs a free CPU core"]
+fn survives_backlog_of_missed_deadlines() {
+    let node = Node::start_with(options().with_limits("service-a", json!({"max_connections": 100})));
+    let mut h2 = connect(&node);
+    let mut streams = (1..).step_by(2);
+    for stream in streams.by_ref().take(400) {
+        assert_eq!(h2.round_trip(stream, "GET", "/v1/orders/1").status(), 200);
+    }
+
+    // This is what a supervisor reads after it has stalled.
+    let block = hpack_encode(&request_headers("GET", "/v1/orders/1"));
+    let mut backlog = Vec::new();
+    for stream in streams.by_ref().take(400) {
+        backlog.extend(encode_frame(HEADERS, END_HEADERS | 1, stream, &block));
+        backlog.extend(encode_frame(RST_STREAM, 0, stream, &CANCEL.to_be_bytes()));
+    }
+    h2.try_send_raw(&backlog).unwrap();
+
+    assert_eq!(h2.round_trip(streams.next().unwrap(), "GET", "/v1/orders/1").status(), 200);
+}
+
+#[test]
+#[ignore = "stress: needs a free CPU core"]
 fn stops_paced_resets_of_anonymous_client() {
     let node = Node::start_with(options().with_limits("service-a", json!({"max_connections": 100})));
     let mut h2 = connect(&node);
