@@ -51,7 +51,9 @@ fn run_steps(cluster: &Cluster) -> anyhow::Result<()> {
     follow("3. Enforce")?;
 
     cluster.kubectl("create configmap app -n shop --from-literal=more=")?;
-    cluster.kubectl("rollout restart -n shop deployment/web")?;
+
+    // kubectl refuses to restart in the same second as the guide did.
+    wait_until("the app restarts", || cluster.kubectl("rollout restart -n shop deployment/web"))?;
     let log = wait_for_log(cluster, "Operation not permitted")?;
     ensure!(log.contains("works") && !log.contains("created"), "{log}");
 
