@@ -204,6 +204,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for CountedIo<S> {
             this.flood_signal.0.set(Some(flood));
         }
 
+        frames.discard_idle_resets(&mut buf.filled_mut()[before..]);
         coop::spend(frames.take_frame_count() / FRAMES_PER_BUDGET_UNIT);
         Poll::Ready(Ok(()))
     }

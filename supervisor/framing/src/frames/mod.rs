@@ -71,6 +71,8 @@ pub struct PeerActivity {
 
 const PREFACE_LEN: usize = 24;
 const FRAME_HEADER_LEN: usize = 9;
+/// Position of the type in a frame header.
+const TYPE_OFFSET: usize = 3;
 /// Length of an RST_STREAM frame: the header plus the error code.
 const RST_STREAM_LEN: usize = 13;
 /// A stream that is reset sooner, without a response, counts as a rapid reset. Deadlines are longer than this.
@@ -83,6 +85,8 @@ const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 const CONTINUATION: u8 = 9;
+/// A frame type that receivers discard (RFC 9113, section 5.5).
+const UNASSIGNED: u8 = 0xff;
 const END_STREAM: u8 = 1;
 const END_HEADERS: u8 = 4;
 const ACK: u8 = 1;
@@ -120,6 +124,8 @@ pub struct FrameTracker {
     undelivered: BTreeSet<u32>,
     /// Client streams without a response, and when each was opened.
     unanswered: BTreeMap<u32, Instant>,
+    /// The positions in the last read of the type of each reset for a stream that the client has not opened.
+    idle_resets: Vec<usize>,
     /// The highest stream ID opened by the client side.
     highest_stream_id: u32,
     /// Streams that h2 rejected before they became requests.
@@ -154,6 +160,7 @@ impl FrameTracker {
             has_delivered: false,
             undelivered: BTreeSet::new(),
             unanswered: BTreeMap::new(),
+            idle_resets: Vec::new(),
             highest_stream_id: 0,
             rejected: VecDeque::new(),
             ended: BTreeSet::new(),
@@ -198,6 +205,9 @@ impl FrameTracker {
     /// Processes bytes received from the peer. Fails with the budget that they exhaust, if any.
     pub fn on_received(&mut self, mut bytes: &[u8], now: Instant) -> Result<(), FloodReason> {
         self.activity = PeerActivity { sent_bytes: true, owes_reply: false, ..self.activity };
+        self.idle_resets.clear();
+        let read_len = bytes.len();
+
         while let Some(Frame { length, kind, flags, stream, .. }) = self.received.next(&mut bytes) {
             self.frame_count += 1;
             self.activity.sent_payload |= matches!(kind, HEADERS | DATA);
@@ -206,6 +216,11 @@ impl FrameTracker {
             match kind {
                 HEADERS if self.peer == PeerRole::Client => self.on_client_headers(stream, flags, now),
                 CONTINUATION => self.on_continuation(stream, flags),
+                RST_STREAM if FRAME_HEADER_LEN + length == RST_STREAM_LEN && self.is_idle(stream) => {
+                    // The type has already gone to h2 if it was in the previous read.
+                    let frame_end = read_len - bytes.len();
+                    self.idle_resets.extend(frame_end.checked_sub(RST_STREAM_LEN - TYPE_OFFSET));
+                }
                 HEADERS | DATA if flags & END_STREAM != 0 => self.on_end_stream(stream),
                 _ => {}
             }
@@ -329,6 +344,21 @@ impl FrameTracker {
     /// Discards the END_STREAM state of `stream`.
     pub fn forget(&mut self, stream: u32) {
         self.ended.remove(&stream);
+    }
+
+    /// Returns whether `stream` is a later one of a client that has opened others.
+    fn is_idle(&self, stream: u32) -> bool {
+        self.peer == PeerRole::Client && stream % 2 == 1 && (1..stream).contains(&self.highest_stream_id)
+    }
+
+    /// Makes h2 discard the resets of idle streams in `bytes`, which were the last to be received.
+    ///
+    /// h2 would close the connection (RFC 9113, section 6.4). grpcio 1.51 sends such a reset if a call misses its
+    /// deadline just before its HEADERS are written.
+    pub(crate) fn discard_idle_resets(&self, bytes: &mut [u8]) {
+        for position in &self.idle_resets {
+            bytes[*position] = UNASSIGNED;
+        }
     }
 
     /// Accounts for a reset from the peer, and returns whether it is within the budget.

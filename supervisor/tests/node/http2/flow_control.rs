@@ -190,6 +190,16 @@ fn reset_restores_connection_window() {
 }
 
 #[test]
+fn ignores_reset_of_unsent_call() {
+    let node = Node::start_with(options());
+    let mut h2 = connect_as_x(&node);
+    assert_eq!(h2.round_trip(1, "GET", "/v1/orders/1").status(), 200);
+
+    h2.reset(3, CANCEL);
+    assert_eq!(h2.round_trip(5, "GET", "/v1/orders/1").status(), 200);
+}
+
+#[test]
 fn resets_stalled_denial() {
     let node = Node::start_with(options().with_limits("service-a", serde_json::json!({"header_timeout_ms": 500})));
     let mut h2 = connect_as_x(&node);
