@@ -77,7 +77,7 @@ func (s kataSandbox) create(e *pb.Endpoint) error {
 }
 
 func (s kataSandbox) guestSettings() object {
-	return object{"link": object{"vsock": object{"host_cid": 2}}, "framed": false}
+	return object{"link": object{"vsock": object{"host_cid": 2}}, "framed": true}
 }
 
 func (s kataSandbox) startApp(command, env []string) error {

@@ -1,4 +1,5 @@
-//! Record format of the framed mode, which preserves half-close and reset across hybrid vsock muxers that drop them.
+//! Record format of the framed mode, which carries half-close and reset. No link has resets, and hybrid vsock muxers
+//! also drop half-close.
 //!
 //! ```text
 //! type u8 | length u16, big endian | payload

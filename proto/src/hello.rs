@@ -91,8 +91,7 @@ impl HelloKind {
     }
 }
 
-/// Flag bit indicating that [`crate::frame`] records, not raw bytes, follow the hello and status byte. Used with muxers
-/// that drop half-close.
+/// Flag bit indicating that [`crate::frame`] records, not raw bytes, follow the hello and status byte.
 const FLAG_FRAMED: u8 = 1;
 
 /// A complete hello message.

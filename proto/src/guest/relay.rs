@@ -28,7 +28,7 @@ pub struct RelaySettings {
     pub host_ports: Vec<u32>,
     /// Port on which the relay accepts connections from the supervisor.
     pub guest_port: u32,
-    /// Whether to frame streams because the link does not propagate half-close.
+    /// Whether to frame outbound streams, so that they carry half-close and resets.
     pub framed: bool,
     /// Port of the HTTP proxy and SOCKS5 on 127.0.0.1.
     pub proxy_port: u16,

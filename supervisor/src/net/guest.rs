@@ -142,7 +142,7 @@ impl AppConnector {
 
     fn locate<'a>(&self, endpoint: &'a EndpointSpec) -> AppLocation<'a> {
         let transport = match &endpoint.guest.backend {
-            Backend::Vsock { cid } => Transport::Vsock(*cid),
+            Backend::Vsock { cid } => Transport::Vsock { cid: *cid, framed: true },
             Backend::Hybrid { file, half_close, vmm_uid } => Transport::Hybrid {
                 socket: self.root.join(endpoint.pod_uid.as_str()).join(file),
                 vmm_uid: Some(vmm_uid.unwrap_or_else(|| nix::unistd::getuid().as_raw())),

@@ -45,6 +45,7 @@ const CHECKS: &[&str] = &[
     "connecting to an unknown CID fails immediately",
     "a server-first stream carries 8 MiB each way, then EOF",
     "the app receives all data after half-closing",
+    "an app's reset and a lost supervisor are not a clean close",
     "200 concurrent connections are all served",
     "the supervisor process closes connections from an unknown CID",
 ];
@@ -52,10 +53,21 @@ const CHECKS: &[&str] = &[
 #[test]
 #[ignore = "needs root and QEMU"]
 fn guest_link_in_vm() -> anyhow::Result<()> {
+    check_link(true)
+}
+
+/// Earlier agents did not set `framed`, and their guests keep running during an upgrade.
+#[test]
+#[ignore = "variants: needs root and QEMU"]
+fn serves_unframed_guest() -> anyhow::Result<()> {
+    check_link(false)
+}
+
+fn check_link(is_framed: bool) -> anyhow::Result<()> {
     let stage = Artifacts::from_env()?;
     let dir = tempfile::tempdir()?;
     let initrd = dir.path().join("initrd.cpio");
-    build_image(&stage, &initrd);
+    build_image(&stage, &initrd, is_framed);
 
     let vm = Vm {
         initrd: &initrd,
@@ -69,7 +81,7 @@ fn guest_link_in_vm() -> anyhow::Result<()> {
 }
 
 /// Writes the node agent's microVM image, followed by an archive with the test binaries.
-fn build_image(stage: &Artifacts, initrd: &Path) {
+fn build_image(stage: &Artifacts, initrd: &Path, is_framed: bool) {
     let base = ImageSpec {
         bin_dir: stage.bins.clone(),
         busybox: "/bin/busybox".into(),
@@ -82,7 +94,7 @@ fn build_image(stage: &Artifacts, initrd: &Path) {
     };
 
     let base = base.build(&initrd.with_extension("base")).unwrap();
-    base.write_with_pod_segment(guest_json().as_bytes(), initrd).unwrap();
+    base.write_with_pod_segment(guest_json(is_framed).as_bytes(), initrd).unwrap();
 
     let mut extra = Archive::default();
     for (program, archive_path) in
@@ -95,11 +107,11 @@ fn build_image(stage: &Artifacts, initrd: &Path) {
     extra.write(&mut file).unwrap();
 }
 
-fn guest_json() -> String {
+fn guest_json(is_framed: bool) -> String {
     let modules: Vec<String> = MODULES.iter().map(|name| format!("/nova/modules/{name}.ko")).collect();
     let config = serde_json::json!({
         "workload": "x", "workload_ip": "10.64.3.11", "boot_token": TOKEN,
-        "link": {"vsock": {"host_cid": 1}}, "host_ports": [15001], "guest_port": 15080, "framed": false,
+        "link": {"vsock": {"host_cid": 1}}, "host_ports": [15001], "guest_port": 15080, "framed": is_framed,
         "proxy_port": 3128, "ingress": [{"tcp": 8080}, {"tcp": 8081}, {"tcp": 8082}],
         "dependencies": [{"host": "db.t.nova", "port": 5432, "guest_ip": "127.0.1.1"}],
         "hosts_file": "/etc/hosts", "modules": modules, "is_guest_init": true,

@@ -42,8 +42,13 @@ pub struct GuestAddress {
 /// The transport that reaches a guest.
 #[derive(Debug, Clone)]
 pub enum Transport {
-    /// `AF_VSOCK`, with the guest's CID.
-    Vsock(u32),
+    /// `AF_VSOCK`.
+    Vsock {
+        /// The guest's CID.
+        cid: u32,
+        /// Whether both sides use record framing. Without it, a reset looks like a clean close.
+        framed: bool,
+    },
     /// Hybrid vsock, through the Unix socket of the VMM's muxer.
     Hybrid {
         /// Path of the muxer's socket.
@@ -92,10 +97,10 @@ pub async fn open(
     target: String,
 ) -> Result<GuestStream, DialError> {
     let stream = timeout(CONNECT_TIMEOUT, connect_with_retry(address)).await.unwrap_or(Err(DialError::Timeout))?;
-    let framed = matches!(
-        address.transport,
-        Transport::Hybrid { half_close: false, .. } | Transport::Direct { framed: true, .. }
-    );
+    let framed = match address.transport {
+        Transport::Vsock { framed, .. } | Transport::Direct { framed, .. } => framed,
+        Transport::Hybrid { half_close, .. } => !half_close,
+    };
     let hello = Hello { kind, framed, token: token.0, target };
     timeout(STATUS_TIMEOUT, handshake(stream, &hello)).await.unwrap_or(Err(DialError::Timeout))
 }
@@ -106,7 +111,7 @@ pub async fn open(
 pub async fn is_gone(address: &GuestAddress) -> bool {
     use nix::libc::{ECONNREFUSED, ENODEV, ENOENT};
     let gone_errnos: &[i32] = match address.transport {
-        Transport::Vsock(_) => &[ENODEV],
+        Transport::Vsock { .. } => &[ENODEV],
         Transport::Hybrid { .. } | Transport::Direct { .. } => &[ECONNREFUSED, ENOENT],
     };
     let connected = connect_transport(address, FirstSender::Host).await;
@@ -154,7 +159,7 @@ async fn connect_transport(address: &GuestAddress, first: FirstSender) -> io::Re
         return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
     }
     match &address.transport {
-        Transport::Vsock(cid) => connect_vsock(*cid, address.port).await,
+        Transport::Vsock { cid, .. } => connect_vsock(*cid, address.port).await,
         Transport::Hybrid { socket, vmm_uid, .. } => hybrid::connect(socket, *vmm_uid, address.port, first).await,
         Transport::Direct { dir, server_uid, .. } => direct::connect(dir, *server_uid, address.port).await,
     }

@@ -52,7 +52,7 @@ impl GuestLocation {
     /// Returns the address of a port in the guest.
     pub fn port(&self, port: u32) -> GuestAddress {
         let transport = match self {
-            Self::Vsock { cid } => Transport::Vsock(*cid),
+            Self::Vsock { cid } => Transport::Vsock { cid: *cid, framed: false },
             // These connections never half-close, so there is no need to emulate it.
             Self::Hybrid { socket } => Transport::Hybrid { socket: socket.clone(), vmm_uid: None, half_close: true },
             Self::Direct { dir } => Transport::Direct { dir: dir.clone(), server_uid: None, framed: false },

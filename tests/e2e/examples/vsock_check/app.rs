@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 pub(super) const ECHO: u16 = 8080;
 /// Sends a greeting, half-closes immediately, then counts the bytes it receives.
 pub(super) const HALF_CLOSE: u16 = 8081;
-/// Declared to the relay, but has no listener.
+/// Declared to the relay, but has no listener unless a check binds it.
 pub(super) const CLOSED: u16 = 8082;
 /// Has a listener, but is not declared to the relay.
 pub(super) const UNDECLARED: u16 = 8083;

@@ -65,8 +65,8 @@ impl GuestAcceptor {
         let connection = self.next().await?;
         connection.ensure_from_x()?;
         let (hello, stream) = connection.hello?;
-        let actual = (hello.kind, hello.target.as_str(), hello.framed);
-        ensure!(actual == (kind, target, false), "unexpected hello: {actual:?}");
+        let actual = (hello.kind, hello.target.as_str());
+        ensure!(actual == (kind, target), "unexpected hello: {actual:?}");
         Ok(stream)
     }
 }

@@ -1,5 +1,7 @@
 //! Checks supervisor-initiated connections: relay status codes, bulk transfer, and connections to a missing peer.
 
+use std::io;
+use std::net::Ipv4Addr;
 use std::process::Stdio;
 use std::time::Instant;
 
@@ -14,6 +16,7 @@ use nova_proto::push::encode_header;
 use nova_supervisor::endpoint::EndpointSpec;
 use nova_supervisor::net::guest::OpenError;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpListener;
 use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
 use tokio_vsock::{VsockAddr, VsockStream};
@@ -44,6 +47,7 @@ pub(super) async fn checks(report: &mut Reporter, fixture: &Fixture, mut byte_co
     report.check("connecting to an unknown CID fails immediately", unknown_cid).await;
     report.check("a server-first stream carries 8 MiB each way, then EOF", echo(fixture)).await;
     report.check("the app receives all data after half-closing", app_half_closes(fixture, &mut byte_counts)).await;
+    report.check("an app's reset and a lost supervisor are not a clean close", carries_resets(fixture)).await;
     report.check("200 concurrent connections are all served", burst(fixture)).await;
 }
 
@@ -95,6 +99,30 @@ async fn app_half_closes(fixture: &Fixture, byte_counts: &mut ByteCounts) -> Che
     let received = byte_counts.recv().await.context("the app has stopped")?;
     ensure!(received == TRANSFER_LEN, "the app received only {received} bytes");
     Ok(format!("{received} bytes delivered after half-close"))
+}
+
+async fn carries_resets(fixture: &Fixture) -> CheckResult {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, CLOSED)).await?;
+    let connector = connector_for(GUEST_PORT);
+
+    let mut stream = connector.open(&fixture.x, &PortTarget::Tcp(CLOSED), None).await?;
+    let (app, _) = listener.accept().await?;
+    app.set_zero_linger()?;
+    drop(app);
+    expect_reset(stream.read(&mut [0]).await).context("the app has reset its connection")?;
+
+    // The kernel closes the sockets of a killed process in the same way.
+    let stream = connector.open(&fixture.x, &PortTarget::Tcp(CLOSED), None).await?;
+    let (mut app, _) = listener.accept().await?;
+    drop(stream);
+    expect_reset(app.read(&mut [0]).await).context("the supervisor is gone")?;
+
+    Ok("both sides read a reset".into())
+}
+
+fn expect_reset(read: io::Result<usize>) -> anyhow::Result<()> {
+    ensure!(matches!(&read, Err(error) if error.kind() == io::ErrorKind::ConnectionReset), "read {read:?}");
+    Ok(())
 }
 
 async fn burst(fixture: &Fixture) -> CheckResult {

@@ -1,8 +1,9 @@
 //! Checks for a node whose guests are identified only by their vsock CID.
 
+use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, anyhow, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use nova_programs::talk::{ScriptOutcome, Step};
@@ -23,6 +24,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(240);
 /// Time allowed for a record to appear, since the audit log is written in batches.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for which an app leaves the server's echo unread.
+const ECHO_TIMEOUT: Duration = Duration::from_secs(20);
 /// A path on service-a that x may request.
 const ORDER_PATH: &str = "/v1/orders/42";
 
@@ -30,12 +33,14 @@ const ORDER_PATH: &str = "/v1/orders/42";
 type CheckFn = fn(&mut VmNode) -> anyhow::Result<String>;
 
 /// All checks, in order. The last two depend on the state left by earlier ones.
-pub(super) const CHECKS: [(&str, CheckFn); 10] = [
+pub(super) const CHECKS: [(&str, CheckFn); 12] = [
     ("two guests without a NIC serve on distinct CIDs", guests_serve),
     ("an allowed request passes both egress and ingress", allows_granted_request),
     ("a request without a rule is denied and not delivered", denies_ungranted_request),
     ("an external request gets an injected credential", injects_credential),
     ("a tunnel carries bytes both ways and preserves half-close", tunnel_preserves_half_close),
+    ("an app's reset reaches the server", forwards_reset),
+    ("a killed supervisor resets the app's connection", resets_without_supervisor),
     ("an external client reaches an exposed port", accepts_external_client),
     ("a direct AF_VSOCK connection without the boot token is rejected", rejects_wrong_boot_token),
     ("another guest's boot token does not grant its identity", rejects_stolen_boot_token),
@@ -110,10 +115,53 @@ fn injects_credential(node: &mut VmNode) -> anyhow::Result<String> {
 }
 
 fn tunnel_preserves_half_close(node: &mut VmNode) -> anyhow::Result<String> {
-    let target = format!("{TCP_FIRST_HOST}:{TCP_FIRST_PORT}");
-    let connect = Step::Send(format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n\r\n"));
     let x = VmNode::guest(node.current_boot(X)?.cid);
-    check_half_close(|script| x.run_script(PROXY, script, REQUEST_TIMEOUT), Some(connect))
+    check_half_close(|script| x.run_script(PROXY, script, REQUEST_TIMEOUT), Some(connect_request()))
+}
+
+fn connect_request() -> Step {
+    let target = format!("{TCP_FIRST_HOST}:{TCP_FIRST_PORT}");
+    Step::Send(format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n\r\n"))
+}
+
+/// The app closes its socket with the server's echo unread, which resets the connection.
+fn forwards_reset(node: &mut VmNode) -> anyhow::Result<String> {
+    const PAYLOAD_LEN: usize = 77;
+    let never = Step::WaitForFile("/never".into());
+    let script = [connect_request(), Step::ReadUntil(GREETING.into()), Step::SendZeros(PAYLOAD_LEN), never];
+    VmNode::guest(node.current_boot(X)?.cid).run_script(PROXY, &script, ECHO_TIMEOUT)?;
+
+    let end = wait_for("the server's connection has ended", AUDIT_TIMEOUT, || {
+        let records = node.external.records("tcp-first")?;
+        let record = records.iter().find(|record| record["bytes"] == PAYLOAD_LEN).context("it is still open")?;
+        Ok(record["end"].to_string())
+    })?;
+
+    ensure!(end.contains("reset"), "the server saw {end}");
+    Ok(end)
+}
+
+fn resets_without_supervisor(node: &mut VmNode) -> anyhow::Result<String> {
+    const MARKER: &str = "/tmp/connected";
+    let x = VmNode::guest(node.current_boot(X)?.cid);
+    let script = [connect_request(), Step::ReadUntil(GREETING.into()), Step::MakeFile(MARKER.into()), Step::ReadAll];
+
+    let outcome = thread::scope(|scope| {
+        let app = scope.spawn(|| x.run_script(PROXY, &script, RETRY_TIMEOUT));
+        wait_for("the app is connected", REQUEST_TIMEOUT, || {
+            let output = x.exec(&["ls", MARKER], &[], REQUEST_TIMEOUT)?;
+            ensure!(output.exit == Some(0), "{}", output.stderr);
+            Ok(())
+        })?;
+
+        node.kill_supervisor()?;
+        app.join().map_err(|_| anyhow!("the app's thread panicked"))?
+    })?;
+    ensure!(outcome.end == "reset", "the app saw {}", outcome.end);
+
+    // The agent restarts the supervisor, which the next checks need.
+    retry_until_status(&x, &order_request("GET"), "200")?;
+    Ok(outcome.end)
 }
 
 fn accepts_external_client(node: &mut VmNode) -> anyhow::Result<String> {

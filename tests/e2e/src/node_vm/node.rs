@@ -1,12 +1,14 @@
 //! The node inside the test VM: a node agent that starts the supervisor and the guests.
 
 use std::fs;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use nix::sys::signal::{Signal, kill};
+use nix::sys::socket::{getsockopt, sockopt};
 use nix::unistd::Pid;
 use nova_testkit::node::admin;
 use nova_testkit::programs::log_tail;
@@ -96,6 +98,12 @@ impl VmNode {
         self.clone_argv = cmdline.split_terminator('\0').map(relocate).collect();
         self.agent = None;
         kill(Pid::from_raw(boot.qemu_pid), Signal::SIGKILL).context("failed to kill QEMU")
+    }
+
+    pub(super) fn kill_supervisor(&self) -> anyhow::Result<()> {
+        let admin = UnixStream::connect(self.run_dir.join("admin.sock"))?;
+        let pid = getsockopt(&admin, sockopt::PeerCredentials)?.pid();
+        kill(Pid::from_raw(pid), Signal::SIGKILL).context("failed to kill the supervisor")
     }
 
     /// Starts a clone of the killed guest, with the same CID, image and boot token.

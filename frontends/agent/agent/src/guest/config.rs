@@ -55,8 +55,8 @@ pub(crate) struct GuestEnvironment {
     pub bin_dir: String,
     /// Relay startup timeout, in seconds.
     pub ready_timeout_s: u32,
-    /// Whether the link is known to propagate half-close. If not, the placement decides.
-    pub supports_half_close: bool,
+    /// Whether the host uses `AF_VSOCK`, to which a placement's `half_close` does not apply.
+    pub is_kernel_vsock: bool,
 }
 
 impl GuestEnvironment {
@@ -156,7 +156,7 @@ fn relay_settings(boot: &BootSpec<'_>, env: &GuestEnvironment) -> Result<RelaySe
         link: env.link.clone(),
         host_ports: boot.ports.host.clone(),
         guest_port: boot.ports.guest,
-        framed: !placement.half_close && !env.supports_half_close,
+        framed: env.is_kernel_vsock || !placement.half_close,
         proxy_port,
         ingress,
         any_port: placement.accepts_any_port(),

@@ -154,8 +154,7 @@ fn guest_env(address: &GuestLocation) -> GuestEnvironment {
         has_tun: false,
         bin_dir: String::new(),
         ready_timeout_s: super::config::READY_TIMEOUT_S,
-        // Kernel vsock propagates half-close.
-        supports_half_close: matches!(address, GuestLocation::Vsock { .. }),
+        is_kernel_vsock: matches!(address, GuestLocation::Vsock { .. }),
     }
 }
 

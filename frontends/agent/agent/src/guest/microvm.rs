@@ -335,7 +335,7 @@ impl Microvm {
             bin_dir: "/nova".into(),
             ready_timeout_s: READY_TIMEOUT_S,
             capacity: LinkCapacity::Uncapped,
-            supports_half_close: self.options.vsock == VsockBackend::Kernel,
+            is_kernel_vsock: self.options.vsock == VsockBackend::Kernel,
         }
     }
 

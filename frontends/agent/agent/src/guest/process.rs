@@ -58,8 +58,7 @@ impl ProcessGuests {
             bin_dir: format!("{GUEST_RUN}/bin"),
             ready_timeout_s: super::config::READY_TIMEOUT_S,
             capacity: LinkCapacity::Uncapped,
-            // A direct link has half-close, but needs framing to tell a reset from a clean close.
-            supports_half_close: false,
+            is_kernel_vsock: false,
         }
     }
 
