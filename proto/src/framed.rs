@@ -18,12 +18,14 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::coop;
-use crate::frame::{HEADER_LEN, MAX_PAYLOAD, Record};
+use crate::frame::{Framing, HEADER_LEN, MAX_PAYLOAD, PADDED_LEN, Record};
 
 /// Record length from which shifting the payload within the buffer costs more than a separate read for its header.
 const LARGE_RECORD_LEN: usize = 8 * 1024;
 /// Stripping this many header bytes takes about as long as a read.
 const HEADER_BYTES_PER_BUDGET_UNIT: usize = 1024;
+
+static PADDING: [u8; PADDED_LEN] = [0; PADDED_LEN];
 
 /// A stream with half-close and reset, implemented as records over `S`.
 #[derive(Debug)]
@@ -46,6 +48,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
     /// Wraps `inner`, which must be at a record boundary in both directions (after the hello and status byte).
     pub fn new(inner: S) -> Self {
         Self { inner, reader: Reader::default(), writer: Writer::default() }
+    }
+
+    /// Like [`Self::new`], but pads short records. The peer must have agreed to [`Framing::Padded`].
+    pub fn padded(inner: S) -> Self {
+        Self { writer: Writer { pads: true, ..Writer::default() }, ..Self::new(inner) }
     }
 
     /// Returns a reference to the underlying stream.
@@ -77,7 +84,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
             return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
         }
         ready!(self.writer.poll_drain(&mut self.inner, cx))?;
-        self.writer.pending.extend_from_slice(&Record::Data(len).encode());
+
+        let record = self.writer.data_record(len);
+        self.writer.pending.extend_from_slice(&record.encode());
+        self.writer.pending.extend_from_slice(&PADDING[..record.padding_len()]);
         self.writer.announced = len;
         Poll::Ready(Ok(()))
     }
@@ -99,9 +109,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin> FramedStream<S> {
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Channel<S> {
-    /// Wraps `inner`, with record framing if `framed` is set.
-    pub fn new(inner: S, framed: bool) -> Self {
-        if framed { Self::Framed(FramedStream::new(inner)) } else { Self::Raw(inner) }
+    /// Wraps `inner`, whose peer must use the same `framing`.
+    pub fn new(inner: S, framing: Framing) -> Self {
+        match framing {
+            Framing::Raw => Self::Raw(inner),
+            Framing::Records => Self::Framed(FramedStream::new(inner)),
+            Framing::Padded => Self::Framed(FramedStream::padded(inner)),
+        }
     }
 
     /// Returns a reference to the underlying stream.
@@ -118,6 +132,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Channel<S> {
 enum ReadState {
     #[default]
     Header,
+    Padding(usize),
     Payload(usize),
     Eof,
     Failed(io::ErrorKind, &'static str),
@@ -128,7 +143,7 @@ struct Reader {
     state: ReadState,
     header: [u8; HEADER_LEN],
     header_len: usize,
-    /// Payload length of the most recent DATA record.
+    /// Payload length of the most recent record that had one.
     last_record_len: usize,
 }
 
@@ -155,6 +170,14 @@ impl Reader {
                 ReadState::Header => {
                     self.push_header_byte(bytes[pos]);
                     pos += 1;
+                }
+                ReadState::Padding(remaining) => {
+                    let len = remaining.min(bytes.len() - pos);
+                    pos += len;
+                    self.state = match remaining - len {
+                        0 => ReadState::Payload(self.last_record_len),
+                        remaining => ReadState::Padding(remaining),
+                    };
                 }
                 ReadState::Payload(remaining) => {
                     let len = remaining.min(bytes.len() - pos);
@@ -184,6 +207,10 @@ impl Reader {
                 self.last_record_len = len;
                 ReadState::Payload(len)
             }
+            Ok(record @ Record::Padded(len)) => {
+                self.last_record_len = len;
+                ReadState::Padding(record.padding_len())
+            }
             Ok(Record::Fin) => ReadState::Eof,
             Ok(Record::Rst) => ReadState::Failed(io::ErrorKind::ConnectionReset, "stream reset by peer"),
             Err(_) => ReadState::Failed(io::ErrorKind::InvalidData, "invalid record header"),
@@ -199,25 +226,38 @@ impl<S: AsyncRead + Unpin> AsyncRead for FramedStream<S> {
             match this.reader.state {
                 ReadState::Eof => return Poll::Ready(Ok(())),
                 ReadState::Failed(kind, message) => return Poll::Ready(Err(io::Error::new(kind, message))),
-                ReadState::Header | ReadState::Payload(_) if buf.remaining() == 0 => return Poll::Ready(Ok(())),
-                ReadState::Header | ReadState::Payload(_) => {}
+                _ if buf.remaining() == 0 => return Poll::Ready(Ok(())),
+                // A caller that reads one byte at a time would otherwise need a system call for each byte of padding.
+                ReadState::Padding(len) if buf.remaining() < len => {
+                    let mut padding = [0; PADDED_LEN];
+                    ready!(this.poll_read_once(cx, &mut ReadBuf::new(&mut padding[..len])))?;
+                }
+                _ => ready!(this.poll_read_once(cx, buf))?,
             }
 
-            ready!(poll_read_limited(&mut this.inner, cx, buf, this.reader.read_limit()))?;
-            let read = &mut buf.filled_mut()[before..];
-            if read.is_empty() {
-                this.reader.state = ReadState::Failed(io::ErrorKind::ConnectionReset, "stream closed without FIN");
-                continue;
-            }
-
-            let payload_len = this.reader.strip_headers(read);
-            coop::spend((read.len() - payload_len) / HEADER_BYTES_PER_BUDGET_UNIT);
-            buf.set_filled(before + payload_len);
-
-            if payload_len > 0 {
+            if buf.filled().len() > before {
                 return Poll::Ready(Ok(()));
             }
         }
+    }
+}
+
+impl<S: AsyncRead + Unpin> FramedStream<S> {
+    /// Reads from the inner stream, and leaves only payload in `buf`.
+    fn poll_read_once(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let before = buf.filled().len();
+        ready!(poll_read_limited(&mut self.inner, cx, buf, self.reader.read_limit()))?;
+
+        let read = &mut buf.filled_mut()[before..];
+        if read.is_empty() {
+            self.reader.state = ReadState::Failed(io::ErrorKind::ConnectionReset, "stream closed without FIN");
+            return Poll::Ready(Ok(()));
+        }
+
+        let payload_len = self.reader.strip_headers(read);
+        coop::spend((read.len() - payload_len) / HEADER_BYTES_PER_BUDGET_UNIT);
+        buf.set_filled(before + payload_len);
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -248,9 +288,14 @@ struct Writer {
     /// Remaining payload bytes of an announced record, which the caller writes directly.
     announced: usize,
     closed: bool,
+    pads: bool,
 }
 
 impl Writer {
+    fn data_record(&self, len: usize) -> Record {
+        if self.pads && len < PADDED_LEN { Record::Padded(len) } else { Record::Data(len) }
+    }
+
     fn close_with(&mut self, record: Record) {
         // Inside an announced record, the peer would read the header as payload.
         if self.announced == 0 && (!self.closed || record == Record::Rst) {
@@ -280,16 +325,16 @@ impl Writer {
         cx: &mut Context<'_>,
         payload: &[u8],
     ) -> Poll<io::Result<()>> {
-        let header = Record::Data(payload.len()).encode();
-        let written = if inner.is_write_vectored() {
-            ready!(Pin::new(&mut *inner).poll_write_vectored(cx, &[IoSlice::new(&header), IoSlice::new(payload)]))?
-        } else {
-            0
-        };
+        let record = self.data_record(payload.len());
+        let header = record.encode();
+        let parts = [&header, &PADDING[..record.padding_len()], payload].map(IoSlice::new);
 
-        if written < HEADER_LEN + payload.len() {
-            self.pending.extend_from_slice(&header[written.min(HEADER_LEN)..]);
-            self.pending.extend_from_slice(&payload[written.saturating_sub(HEADER_LEN)..]);
+        let mut written =
+            if inner.is_write_vectored() { ready!(Pin::new(&mut *inner).poll_write_vectored(cx, &parts))? } else { 0 };
+
+        for part in parts {
+            self.pending.extend_from_slice(&part[written.min(part.len())..]);
+            written = written.saturating_sub(part.len());
         }
 
         match self.poll_drain(inner, cx) {
@@ -566,10 +611,31 @@ mod tests {
         });
     }
 
-    fn round_trip(writes: &[Vec<u8>], pipe_capacity: usize, read_size: usize) -> Vec<u8> {
+    #[test]
+    fn pads_short_records() {
+        run(async {
+            let (mut wire, inner) = duplex(1 << 20);
+            let mut stream = FramedStream::padded(inner);
+
+            for len in [1, PADDED_LEN - 1, PADDED_LEN, PADDED_LEN + 1] {
+                stream.write_all(&vec![7; len]).await.unwrap();
+                assert_eq!(wire.read(&mut vec![0; 1 << 20]).await.unwrap(), HEADER_LEN + len.max(PADDED_LEN));
+            }
+
+            std::future::poll_fn(|cx| stream.poll_announce(cx, 3)).await.unwrap();
+            stream.flush().await.unwrap();
+            stream.inner.write_all(b"abc").await.unwrap();
+
+            let mut received = [0; 3];
+            FramedStream::new(wire).read_exact(&mut received).await.unwrap();
+            assert_eq!(&received, b"abc");
+        });
+    }
+
+    fn round_trip(writes: &[Vec<u8>], is_padded: bool, pipe_capacity: usize, read_size: usize) -> Vec<u8> {
         run(async move {
             let (a, b) = duplex(pipe_capacity);
-            let mut sender = FramedStream::new(a);
+            let mut sender = if is_padded { FramedStream::padded(a) } else { FramedStream::new(a) };
             let mut receiver = FramedStream::new(b);
 
             let send = async {
@@ -597,25 +663,27 @@ mod tests {
         #[test]
         fn round_trips_with_any_chunking(
             writes in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..300), 0..12),
+            is_padded: bool,
             pipe_capacity in 1_usize..70,
             read_size in 1_usize..90,
         ) {
-            prop_assert_eq!(round_trip(&writes, pipe_capacity, read_size), writes.concat());
+            prop_assert_eq!(round_trip(&writes, is_padded, pipe_capacity, read_size), writes.concat());
         }
 
         #[test]
         fn round_trips_large_records(
             writes in proptest::collection::vec((0_usize..3 * LARGE_RECORD_LEN, any::<u8>()), 0..8),
+            is_padded: bool,
             pipe_capacity in 1_usize..3 * LARGE_RECORD_LEN,
             read_size in 1_usize..3 * LARGE_RECORD_LEN,
         ) {
             let writes: Vec<_> = writes.into_iter().map(|(len, byte)| vec![byte; len]).collect();
-            prop_assert!(round_trip(&writes, pipe_capacity, read_size) == writes.concat());
+            prop_assert!(round_trip(&writes, is_padded, pipe_capacity, read_size) == writes.concat());
         }
 
         #[test]
         fn decodes_independently_of_chunking(
-            bytes in proptest::collection::vec(prop_oneof![3 => 0_u8..3, 1 => any::<u8>()], 0..200),
+            bytes in proptest::collection::vec(prop_oneof![3 => 0_u8..4, 1 => any::<u8>()], 0..200),
             split_at in 0_usize..200,
         ) {
             let mut whole = (Reader::default(), bytes.clone());

@@ -16,6 +16,8 @@
 use std::fmt;
 use std::net::Ipv4Addr;
 
+use crate::frame::Framing;
+
 /// The first four bytes of every hello.
 const MAGIC: [u8; 4] = *b"NOVR";
 /// The only supported protocol version.
@@ -91,16 +93,20 @@ impl HelloKind {
     }
 }
 
-/// Flag bit indicating that [`crate::frame`] records, not raw bytes, follow the hello and status byte.
-const FLAG_FRAMED: u8 = 1;
+/// The values of the flags byte. Bit 0 means that records follow the hello and status byte, and bit 1 that they are
+/// padded.
+const FLAGS_RAW: u8 = 0b00;
+const FLAGS_RECORDS: u8 = 0b01;
+const FLAGS_PADDED: u8 = 0b11;
 
 /// A complete hello message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hello {
     /// The purpose of the connection.
     pub kind: HelloKind,
-    /// Whether the rest of the connection uses record framing.
-    pub framed: bool,
+    /// The encoding of the rest of the connection. The host never sends [`Framing::Padded`], which an older relay
+    /// would reject. It waits for [`HelloStatus::OkPadded`] instead.
+    pub framing: Framing,
     /// The endpoint's boot token.
     pub token: [u8; 16],
     /// A printable ASCII string whose meaning depends on `kind`.
@@ -132,7 +138,7 @@ pub enum HelloError {
 pub struct HelloHeader {
     /// The purpose of the connection.
     pub kind: HelloKind,
-    framed: bool,
+    framing: Framing,
     token: [u8; 16],
     /// Length of the target that follows, in bytes.
     pub target_len: usize,
@@ -148,9 +154,12 @@ pub fn parse_header(bytes: &[u8; HEADER_LEN]) -> Result<HelloHeader, HelloError>
     }
 
     let kind = HelloKind::from_byte(bytes[5]).ok_or(HelloError::Kind)?;
-    if bytes[6] & !FLAG_FRAMED != 0 {
-        return Err(HelloError::Flags);
-    }
+    let framing = match bytes[6] {
+        FLAGS_RAW => Framing::Raw,
+        FLAGS_RECORDS => Framing::Records,
+        FLAGS_PADDED => Framing::Padded,
+        _ => return Err(HelloError::Flags),
+    };
 
     let target_len = usize::from(bytes[7]);
     if kind.requires_target() != (target_len > 0) {
@@ -159,7 +168,7 @@ pub fn parse_header(bytes: &[u8; HEADER_LEN]) -> Result<HelloHeader, HelloError>
 
     let mut token = [0; 16];
     token.copy_from_slice(&bytes[8..24]);
-    Ok(HelloHeader { kind, framed: bytes[6] & FLAG_FRAMED != 0, token, target_len })
+    Ok(HelloHeader { kind, framing, token, target_len })
 }
 
 impl HelloHeader {
@@ -172,7 +181,7 @@ impl HelloHeader {
             return Err(HelloError::Target);
         }
         let target = String::from_utf8(target.to_vec()).map_err(|_| HelloError::Target)?;
-        Ok(Hello { kind: self.kind, framed: self.framed, token: self.token, target })
+        Ok(Hello { kind: self.kind, framing: self.framing, token: self.token, target })
     }
 }
 
@@ -200,7 +209,11 @@ impl Hello {
             return Err(HelloError::Target);
         }
 
-        let flags = if self.framed { FLAG_FRAMED } else { 0 };
+        let flags = match self.framing {
+            Framing::Raw => FLAGS_RAW,
+            Framing::Records => FLAGS_RECORDS,
+            Framing::Padded => FLAGS_PADDED,
+        };
         let target_len = u8::try_from(target.len()).map_err(|_| HelloError::Target)?;
         Ok([&MAGIC[..], &[VERSION, self.kind as u8, flags, target_len], &self.token, target].concat())
     }
@@ -249,6 +262,8 @@ pub enum HelloStatus {
     Denied = 3,
     /// The app did not accept the connection in time.
     Timeout = 4,
+    /// Like `Ok`, and the connection changes from [`Framing::Records`] to [`Framing::Padded`].
+    OkPadded = 5,
 }
 
 impl HelloStatus {
@@ -260,6 +275,7 @@ impl HelloStatus {
             2 => Self::Absent,
             3 => Self::Denied,
             4 => Self::Timeout,
+            5 => Self::OkPadded,
             _ => return None,
         })
     }
@@ -277,7 +293,9 @@ mod tests {
     }
 
     fn proxy() -> Vec<u8> {
-        Hello { kind: HelloKind::Proxy, framed: true, token: [9; 16], target: String::new() }.encode().unwrap()
+        Hello { kind: HelloKind::Proxy, framing: Framing::Records, token: [9; 16], target: String::new() }
+            .encode()
+            .unwrap()
     }
 
     #[test]
@@ -298,8 +316,12 @@ mod tests {
 
     #[test]
     fn requires_printable_ascii_target() {
-        let hello =
-            Hello { kind: HelloKind::Dependency, framed: false, token: [0; 16], target: "db.t.nova:5432".into() };
+        let hello = Hello {
+            kind: HelloKind::Dependency,
+            framing: Framing::Raw,
+            token: [0; 16],
+            target: "db.t.nova:5432".into(),
+        };
         assert_eq!(parse(&hello.encode().unwrap()), Ok(hello.clone()));
 
         for bad in ["", "a b", "a\n", "é"] {

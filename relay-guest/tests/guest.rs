@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::sync::mpsc;
 
+use nova_proto::frame::Framing;
 use nova_proto::hello::{Hello, HelloKind};
 use nova_proto::icmp::{Echo, MESSAGE_LEN, Message};
 use nova_testkit::TIMEOUT;
@@ -133,7 +134,7 @@ fn ingress_uses_non_loopback_source() {
     for (ip, port) in addresses {
         let app = TcpListener::bind((ip, port)).unwrap();
         let mut host = UnixStream::connect(&link).unwrap();
-        let hello = Hello { kind: HelloKind::Tcp, framed: false, token: TOKEN, target: port.to_string() };
+        let hello = Hello { kind: HelloKind::Tcp, framing: Framing::Raw, token: TOKEN, target: port.to_string() };
         host.write_all(&hello.encode().unwrap()).unwrap();
         assert_eq!(read_exact(&host, 1), [0], "status for an app on {ip}");
         assert_eq!(app.accept().unwrap().1.ip(), Ipv4Addr::new(192, 0, 0, 8));
@@ -158,7 +159,7 @@ fn reaches_only_listed_loopback_ports() {
     {
         let _app = TcpListener::bind((ip, port)).unwrap();
         let mut host = UnixStream::connect(&link).unwrap();
-        let hello = Hello { kind: HelloKind::Tcp, framed: false, token: TOKEN, target: port.to_string() };
+        let hello = Hello { kind: HelloKind::Tcp, framing: Framing::Raw, token: TOKEN, target: port.to_string() };
         host.write_all(&hello.encode().unwrap()).unwrap();
         assert_eq!(read_exact(&host, 1) == [0], is_reached, "{ip}:{port}");
     }

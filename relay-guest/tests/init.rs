@@ -10,6 +10,7 @@ use std::process::Command;
 
 use nix::sys::signal::Signal;
 use nix::unistd::{Pid, getpgid, setpgid};
+use nova_proto::frame::Framing;
 use nova_proto::hello::{Hello, HelloKind, HelloStatus};
 use nova_proto::link::STOP_PORT;
 use nova_testkit::{TIMEOUT, wait_for, wait_until};
@@ -189,7 +190,7 @@ fn stop_request_requires_boot_token() {
     wait_for("the app to start", || read_complete(&guest.path("pid")));
 
     let send_hello = |kind, token| {
-        let hello = Hello { kind, framed: false, token, target: String::new() }.encode().unwrap();
+        let hello = Hello { kind, framing: Framing::Raw, token, target: String::new() }.encode().unwrap();
         // Retry, because `nova-init` drops a client that stays silent for 2 s, which can happen on a loaded machine.
         wait_for("a status byte", || {
             let mut agent = UnixStream::connect(guest.path(&format!("guest_{STOP_PORT}"))).unwrap();

@@ -7,6 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nova_proto::frame::Framing;
 use nova_proto::guest::IngressTarget;
 use nova_proto::hello::{HEADER_LEN, Hello, HelloKind};
 use nova_testkit::{TIMEOUT, free_port, wait_for};
@@ -95,7 +96,8 @@ fn reports_connect_timeout() {
 #[test]
 fn closes_silently_on_malformed_hello() {
     let (guest, _host) = Guest::started(true);
-    let valid = Hello { kind: HelloKind::Tcp, framed: true, token: TOKEN, target: "80".into() }.encode().unwrap();
+    let valid =
+        Hello { kind: HelloKind::Tcp, framing: Framing::Records, token: TOKEN, target: "80".into() }.encode().unwrap();
     let corrupt = |index: usize, byte: u8| {
         let mut bytes = valid.clone();
         bytes[index] = byte;

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::{SyntheticRange, token_hex};
+use crate::frame::Framing;
 use crate::ids::BootToken;
 
 /// Default of [`RelaySettings::socket_dir`].
@@ -60,6 +61,16 @@ pub struct RelaySettings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(test, schemars(with = "Option<String>"))]
     pub synthetic_range: Option<SyntheticRange>,
+}
+
+impl RelaySettings {
+    /// Returns the encoding of the connections that the guest opens.
+    pub fn framing(&self) -> Framing {
+        match self.link {
+            HostLink::Vsock { .. } if self.framed => Framing::Padded,
+            _ => Framing::records_if(self.framed),
+        }
+    }
 }
 
 /// The transport between the guest and its host.

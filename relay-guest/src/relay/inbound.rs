@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
+use nova_proto::frame::Framing;
 use nova_proto::framed::Channel;
 use nova_proto::guest::IngressTarget;
 use nova_proto::hello::{Hello, HelloKind, HelloStatus, TcpTarget};
@@ -45,6 +46,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(crate) struct IngressTargets {
     token: BootToken,
+    /// Whether framed connections are padded, as the outbound ones are.
+    pads: bool,
     ingress: Vec<IngressTarget>,
     any_port: bool,
     loopback_ports: Option<Vec<u16>>,
@@ -64,6 +67,7 @@ impl IngressTargets {
     pub(crate) fn new(config: &RelayConfig, broker: Option<BrokerClient>) -> Self {
         Self {
             token: config.settings.boot_token,
+            pads: config.settings.framing() == Framing::Padded,
             ingress: config.settings.ingress.clone(),
             any_port: config.settings.any_port,
             loopback_ports: config.settings.loopback_ports.clone(),
@@ -157,11 +161,16 @@ async fn serve_connection(mut stream: Stream, targets: Arc<IngressTargets>, budg
         return;
     };
 
+    let (accepted, framing) = match hello.framing {
+        Framing::Records if targets.pads => (HelloStatus::OkPadded, Framing::Padded),
+        framing => (HelloStatus::Ok, framing),
+    };
+
     let app = connect(&targets, &hello, &budget).await;
-    let status = app.as_ref().map_or_else(|status| *status, |_| HelloStatus::Ok);
+    let status = app.as_ref().map_or_else(|status| *status, |_| accepted);
     let status_sent = timeout(STATUS_TIMEOUT, stream.write_all(&[status as u8])).await;
     if let (Ok((app, _permit)), Ok(Ok(()))) = (app, status_sent) {
-        copy(app, Channel::new(stream, hello.framed), budget.flush_guard()).await;
+        copy(app, Channel::new(stream, framing), budget.flush_guard()).await;
     }
 }
 
@@ -254,7 +263,12 @@ mod tests {
 
         let mut config: RelayConfig = serde_json::from_value(config).unwrap();
         let find = |config: &RelayConfig, kind, target: &str| {
-            IngressTargets::new(config, None).find(&Hello { kind, framed: true, token: [0; 16], target: target.into() })
+            IngressTargets::new(config, None).find(&Hello {
+                kind,
+                framing: Framing::Records,
+                token: [0; 16],
+                target: target.into(),
+            })
         };
         assert_eq!(find(&config, HelloKind::Tcp, "3128"), Some(IngressTarget::Tcp(3128)));
 

@@ -93,11 +93,10 @@ impl Relay {
         check_addresses(&config)?;
 
         let budget = ConnectionBudget::new(raise_nofile_limit(config.settings.max_connections));
-        let framed = config.settings.framed;
         let slots = Arc::new(SupervisorSlots::new(
             config.settings.link.clone(),
             config.settings.boot_token,
-            framed,
+            config.settings.framing(),
             &config.settings.host_ports,
         ));
         // Only a warning, since many apps listen on 127.0.0.1 alone.

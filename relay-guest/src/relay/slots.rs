@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use nova_proto::frame::Framing;
 use nova_proto::framed::Channel;
 use nova_proto::guest::HostLink;
 use nova_proto::hello::{Hello, HelloKind};
@@ -50,7 +51,7 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from
 pub(crate) struct SupervisorSlots {
     link: HostLink,
     token: BootToken,
-    framed: bool,
+    framing: Framing,
     slots: Vec<Slot>,
     /// Round-robin counter that breaks ties.
     round_robin: AtomicUsize,
@@ -103,9 +104,9 @@ impl LogThrottle {
 
 impl SupervisorSlots {
     /// Creates a slot for each of `ports`, without connecting.
-    pub(crate) fn new(link: HostLink, token: BootToken, framed: bool, ports: &[u32]) -> Self {
+    pub(crate) fn new(link: HostLink, token: BootToken, framing: Framing, ports: &[u32]) -> Self {
         let slot = |port: &u32| Slot { port: *port, alive: AtomicBool::new(false), open: Arc::default() };
-        Self { link, token, framed, slots: ports.iter().map(slot).collect(), round_robin: AtomicUsize::new(0) }
+        Self { link, token, framing, slots: ports.iter().map(slot).collect(), round_robin: AtomicUsize::new(0) }
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -117,7 +118,7 @@ impl SupervisorSlots {
     pub(crate) async fn open(&self, kind: HelloKind, target: &str) -> io::Result<(Channel<Stream>, LoadGuard)> {
         let hello = self.hello(kind, target)?;
         let (stream, guard) = self.race(&self.by_preference(), &hello).await?;
-        Ok((Channel::new(stream, self.framed), guard))
+        Ok((Channel::new(stream, self.framing), guard))
     }
 
     fn by_preference(&self) -> Vec<&Slot> {
@@ -175,7 +176,7 @@ impl SupervisorSlots {
     }
 
     fn hello(&self, kind: HelloKind, target: &str) -> io::Result<Vec<u8>> {
-        let hello = Hello { kind, framed: self.framed, token: self.token.0, target: target.to_owned() };
+        let hello = Hello { kind, framing: self.framing, token: self.token.0, target: target.to_owned() };
         hello.encode().map_err(io::Error::other)
     }
 
@@ -241,7 +242,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let hosts = [15001, 15002].map(|port| UnixListener::bind(dir.path().join(format!("host_{port}"))).unwrap());
         let link = HostLink::Unix { dir: dir.path().to_owned() };
-        let slots = SupervisorSlots::new(link, BootToken([7; 16]), false, &[15001, 15002]);
+        let slots = SupervisorSlots::new(link, BootToken([7; 16]), Framing::Raw, &[15001, 15002]);
         slots.slots.iter().for_each(|slot| slot.alive.store(true, Ordering::Relaxed));
         (slots, hosts, dir)
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use nix::sys::resource::{Resource, getrlimit};
 use nova_linux::files::proc_fd_path;
 use nova_linux::sys::notify::ARCH;
+use nova_proto::frame::Framing;
 use nova_proto::ids::{BootToken, ImageDigest};
 use nova_proto::syscalls::ticket::Ticket;
 use nova_proto::syscalls::{LaunchPlan, SyscallRequest, SyscallResponse};
@@ -103,7 +104,7 @@ impl Forwarder {
             SyscallDispatcher::new(Arc::clone(&node), config.verdict_timeout()).map_err(ForwardError::Kernel)?;
 
         // Messages are length-prefixed, so truncation is detectable without framing.
-        let slots = SupervisorSlots::new(config.link, config.boot_token, false, &[config.host_port]);
+        let slots = SupervisorSlots::new(config.link, config.boot_token, Framing::Raw, &[config.host_port]);
         let closer = Closer::start().map_err(ForwardError::Thread)?;
         Ok(Self { listener, node, dispatcher: Arc::new(dispatcher), slots, closer, boot_token: config.boot_token })
     }

@@ -5,6 +5,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::mpsc;
 use std::time::Duration;
 
+use nova_proto::frame::Framing;
 use nova_proto::hello::{Hello, HelloKind};
 use nova_testkit::{Node, POD_X, TIMEOUT, Upstream, boot_token, has_fields, wait_until};
 use serde_json::json;
@@ -109,7 +110,7 @@ client = server.accept()[0]; client.sendall(b'x' * (16 << 20)); os._exit(0)
     let child = guest.start();
     wait_until("the app listens", || guest.0.path("listening").exists());
     let mut host = UnixStream::connect(guest.0.path("guest_15080")).unwrap();
-    let hello = Hello { kind: HelloKind::Tcp, framed: false, token: boot_token(POD_X), target: "80".into() };
+    let hello = Hello { kind: HelloKind::Tcp, framing: Framing::Raw, token: boot_token(POD_X), target: "80".into() };
     host.write_all(&hello.encode().unwrap()).unwrap();
     assert_eq!(std::io::copy(&mut host, &mut std::io::sink()).unwrap(), 1 + (16 << 20));
     expect_exit(child, 0);

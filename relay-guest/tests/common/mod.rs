@@ -206,7 +206,7 @@ impl Guest {
     /// Connects from the host to `target` and returns the hello status byte along with the stream.
     pub(crate) fn dial_target(&self, kind: HelloKind, target: &str, token: [u8; 16]) -> (u8, UnixStream) {
         let mut stream = self.dial();
-        let hello = Hello { kind, framed: self.config.settings.framed, token, target: target.into() };
+        let hello = Hello { kind, framing: self.config.settings.framing(), token, target: target.into() };
         stream.write_all(&hello.encode().unwrap()).unwrap();
         (read_exact(&stream, 1)[0], stream)
     }

@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use nova_proto::container::{HEADER_LEN, Message, WindowSize};
+use nova_proto::frame::Framing;
 use nova_proto::hello::{Hello, HelloKind};
 use nova_proto::link::{CONSOLE_PORT, STOP_PORT};
 use nova_testkit::programs::{KillOnDrop, copy_program, installed, try_run, write_script};
@@ -162,7 +163,9 @@ impl Container {
         let path = self.socket_path(port);
         let mut stream = wait_for("the guest to listen", || UnixStream::connect(&path).ok());
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        stream.write_all(&Hello { kind, framed: false, token, target: String::new() }.encode().unwrap()).unwrap();
+        stream
+            .write_all(&Hello { kind, framing: Framing::Raw, token, target: String::new() }.encode().unwrap())
+            .unwrap();
         stream
     }
 

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use nova_proto::frame::Framing;
 use nova_proto::hello::{HEADER_LEN as HELLO_LEN, HelloKind, parse_header as parse_hello};
 use nova_proto::ids::ImageDigest;
 use nova_proto::syscalls::{
@@ -163,7 +164,7 @@ fn serve(mut stream: UnixStream, state: &Mutex<State>) {
     }
 
     let hello = parse_hello(&hello).and_then(|head| head.with_target(b"")).unwrap();
-    assert!(hello.kind == HelloKind::Syscalls && !hello.framed && hello.token == TOKEN, "{hello:?}");
+    assert!(hello.kind == HelloKind::Syscalls && hello.framing == Framing::Raw && hello.token == TOKEN, "{hello:?}");
 
     // The forwarder may have disconnected already.
     let _ = stream.write_all(&LOADER_SUPPORTED.encode());

@@ -12,6 +12,7 @@ use nova_audit::{DetailCode, Reason};
 use nova_daemon::guest::{self, DialError, GuestAddress, GuestStream, Transport};
 use nova_model::{Backend, PortTarget};
 use nova_proto::broker::BrokerError;
+use nova_proto::frame::Framing;
 use nova_proto::framed::Channel;
 use nova_proto::hello::{HelloKind, HelloStatus, TcpTarget};
 use nova_proto::uds::SocketFile;
@@ -111,7 +112,7 @@ impl AppConnector {
             AppLocation::Guest(address) => address,
             AppLocation::Node(file) => {
                 let connected = self.sockets.connect(&endpoint.pod_uid, file, timeout).await;
-                return connected.map(|stream| Channel::new(stream, false)).map_err(OpenError::Socket);
+                return connected.map(|stream| Channel::new(stream, Framing::Raw)).map_err(OpenError::Socket);
             }
         };
 

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
 use nova_profile::{ApproverKeys, Profile, Role};
+use nova_proto::frame::Framing;
 use nova_proto::hello::{Hello, HelloKind};
 use nova_proto::ids::ImageDigest;
 use nova_proto::syscalls::{
@@ -258,7 +259,7 @@ impl TestNode {
         let path = self.path(&format!("guests/{pod}/v.sock_15010"));
         let mut stream = wait_for("the guest socket to accept connections", || UnixStream::connect(&path).ok());
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let hello = Hello { kind, framed: false, token, target: String::new() }.encode().unwrap();
+        let hello = Hello { kind, framing: Framing::Raw, token, target: String::new() }.encode().unwrap();
         // The supervisor may close the connection of an unauthorized peer before the hello is written.
         let _ = stream.write_all(&hello);
         Guest { stream, image: None, last_id: 0 }

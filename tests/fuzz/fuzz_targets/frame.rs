@@ -10,8 +10,8 @@ fuzz_target!(|data: &[u8]| {
     while let Some((header, after)) = rest.split_first_chunk::<HEADER_LEN>() {
         let Ok(record) = Record::parse(*header) else { return };
         assert_eq!(record.encode(), *header);
-        let payload = if let Record::Data(length) = record { length } else { 0 };
+        let payload = if let Record::Data(length) | Record::Padded(length) = record { length } else { 0 };
         assert!(payload <= MAX_PAYLOAD);
-        rest = after.get(payload..).unwrap_or(&[]);
+        rest = after.get(record.padding_len() + payload..).unwrap_or(&[]);
     }
 });

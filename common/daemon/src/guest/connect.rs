@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use nix::sys::socket::{self as sockets, AddressFamily, SockFlag, SockType, VsockAddr};
+use nova_proto::frame::Framing;
 use nova_proto::framed::Channel;
 use nova_proto::hello::{Hello, HelloKind, HelloStatus};
 use nova_proto::ids::BootToken;
@@ -101,7 +102,7 @@ pub async fn open(
         Transport::Vsock { framed, .. } | Transport::Direct { framed, .. } => framed,
         Transport::Hybrid { half_close, .. } => !half_close,
     };
-    let hello = Hello { kind, framed, token: token.0, target };
+    let hello = Hello { kind, framing: Framing::records_if(framed), token: token.0, target };
     timeout(STATUS_TIMEOUT, handshake(stream, &hello)).await.unwrap_or(Err(DialError::Timeout))
 }
 
@@ -139,7 +140,8 @@ async fn handshake(mut stream: UnixStream, hello: &Hello) -> Result<GuestStream,
 
     let status = stream.read_u8().await.map_err(DialError::Transport)?;
     match HelloStatus::from_byte(status) {
-        Some(HelloStatus::Ok) => Ok(Channel::new(stream, hello.framed)),
+        Some(HelloStatus::Ok) => Ok(Channel::new(stream, hello.framing)),
+        Some(HelloStatus::OkPadded) if hello.framing == Framing::Records => Ok(Channel::new(stream, Framing::Padded)),
         Some(status) => Err(DialError::Status(status)),
         None => Err(DialError::Transport(io::Error::new(io::ErrorKind::InvalidData, "unknown status byte"))),
     }

@@ -36,6 +36,6 @@ pub async fn receive(mut stream: UnixStream, token: BootToken) -> Result<(Hello,
         return Err(ReceiveHelloError::TokenMismatch);
     }
 
-    let framed = hello.framed;
-    Ok((hello, Channel::new(stream, framed)))
+    let framing = hello.framing;
+    Ok((hello, Channel::new(stream, framing)))
 }

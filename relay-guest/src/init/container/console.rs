@@ -8,6 +8,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use nova_proto::container::{Message, WindowSize};
+use nova_proto::frame::Framing;
 use nova_proto::hello::{Hello, HelloKind, HelloStatus};
 use nova_proto::ids::BootToken;
 use rustix::time::{ClockId, clock_settime};
@@ -128,7 +129,7 @@ impl<'a> Console<'a> {
     async fn authenticate(&self, stream: &mut Stream) -> io::Result<()> {
         let hello = Hello::read(stream).await?;
         let has_token = BootToken(self.runtime.container.console_token).matches(&hello.token);
-        let is_valid = has_token && hello.kind == HelloKind::Console && !hello.framed;
+        let is_valid = has_token && hello.kind == HelloKind::Console && hello.framing == Framing::Raw;
         stream.write_u8(if is_valid { HelloStatus::Ok } else { HelloStatus::Denied } as u8).await?;
         if is_valid { Ok(()) } else { Err(io::ErrorKind::PermissionDenied.into()) }
     }

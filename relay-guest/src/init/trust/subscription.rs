@@ -43,8 +43,12 @@ impl CaSubscription {
         let (updates_tx, updates) = mpsc::channel(config.relay.host_ports.len().max(1));
         let mut tasks = JoinSet::new();
         for port in &config.relay.host_ports {
-            let slots =
-                SupervisorSlots::new(config.relay.link.clone(), config.relay.boot_token, config.relay.framed, &[*port]);
+            let slots = SupervisorSlots::new(
+                config.relay.link.clone(),
+                config.relay.boot_token,
+                config.relay.framing(),
+                &[*port],
+            );
             tasks.spawn(subscribe(slots, *port, updates_tx.clone()));
         }
         Self { updates, _tasks: tasks }
@@ -115,6 +119,7 @@ async fn read_pem(stream: &mut (impl AsyncRead + Unpin), head: u32) -> io::Resul
 
 #[cfg(test)]
 mod tests {
+    use nova_proto::frame::Framing;
     use nova_proto::ids::BootToken;
     use tokio::net::UnixListener;
     use tokio::time::Instant;
@@ -128,7 +133,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let link = HostLink::Unix { dir: dir.path().to_owned() };
         let (updates_tx, _updates) = mpsc::channel(1);
-        tokio::spawn(subscribe(SupervisorSlots::new(link, BootToken([7; 16]), false, &[15001]), 15001, updates_tx));
+        tokio::spawn(subscribe(
+            SupervisorSlots::new(link, BootToken([7; 16]), Framing::Raw, &[15001]),
+            15001,
+            updates_tx,
+        ));
         sleep(Duration::from_secs(600)).await;
         let instance = UnixListener::bind(dir.path().join("host_15001")).unwrap();
         let restarted_at = Instant::now();

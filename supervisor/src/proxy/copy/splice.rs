@@ -225,6 +225,7 @@ mod tests {
 
     use nova_daemon::guest::GuestStream;
     use nova_daemon::net::unix::UnixListener;
+    use nova_proto::frame::Framing;
     use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
     use super::*;
@@ -233,14 +234,17 @@ mod tests {
     use crate::proxy::copy::stream::tests::{copy_limits, tcp_pair};
 
     fn guest(unix: UnixStream, is_framed: bool) -> Stream {
-        Stream::Guest(Box::new(Channel::new(unix, is_framed)), endpoint("a", "10.0.0.1", 3).link_from_guest())
+        Stream::Guest(
+            Box::new(Channel::new(unix, Framing::records_if(is_framed))),
+            endpoint("a", "10.0.0.1", 3).link_from_guest(),
+        )
     }
 
     async fn guest_pair(is_framed: bool) -> (GuestStream, Stream) {
         let dir = tempfile::tempdir().unwrap();
         let listener = UnixListener::bind(dir.path().join("s")).unwrap();
         let app = UnixStream::connect(dir.path().join("s")).await.unwrap();
-        (Channel::new(app, is_framed), guest(listener.accept().await.unwrap(), is_framed))
+        (Channel::new(app, Framing::records_if(is_framed)), guest(listener.accept().await.unwrap(), is_framed))
     }
 
     /// Sends `data` and returns the bytes that arrive until EOF.

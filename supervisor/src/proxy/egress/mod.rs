@@ -42,6 +42,7 @@ use nova_daemon::guest::{self, ReceiveHelloError};
 use nova_daemon::net::unix::UnixStream;
 use nova_engine::data::pod_subject;
 use nova_identity::PodCaIssuer;
+use nova_proto::frame::Framing;
 use nova_proto::framed::Channel;
 use nova_proto::hello::HelloKind;
 use nova_proto::ids::PodUid;
@@ -165,9 +166,9 @@ impl Egress {
         let link = endpoint.link_from_guest();
 
         let (kind, target, stream) = match &app_socket {
-            Some(EgressSocket::Proxy) => (HelloKind::Unix, String::new(), Channel::new(stream, false)),
+            Some(EgressSocket::Proxy) => (HelloKind::Unix, String::new(), Channel::new(stream, Framing::Raw)),
             Some(EgressSocket::Dependency(target)) => {
-                (HelloKind::Dependency, target.clone(), Channel::new(stream, false))
+                (HelloKind::Dependency, target.clone(), Channel::new(stream, Framing::Raw))
             }
             None => match guest::receive(stream, accepted.spec.guest.boot_token).await {
                 Ok((hello, stream)) => {

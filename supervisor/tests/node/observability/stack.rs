@@ -6,6 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::{Command, Output};
 
+use nova_proto::frame::Framing;
 use nova_proto::hello::{Hello, HelloKind};
 use nova_proto::syscalls::{PendingCall, SyscallRequest};
 use nova_testkit::metrics::get;
@@ -71,7 +72,7 @@ impl Stack {
         ];
         let socket = dir.join("guests/pod-a/v.sock_15010");
         let mut guest = wait_for("the syscall supervisor listens", || UnixStream::connect(&socket).ok());
-        let hello = Hello { kind: HelloKind::Syscalls, framed: false, token: [7; 16], target: String::new() };
+        let hello = Hello { kind: HelloKind::Syscalls, framing: Framing::Raw, token: [7; 16], target: String::new() };
         guest.write_all(&hello.encode().unwrap()).unwrap();
         // The supervisor disconnects a guest that does not read its verdicts.
         let mut verdicts = guest.try_clone().unwrap();

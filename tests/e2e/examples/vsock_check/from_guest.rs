@@ -8,6 +8,7 @@ use anyhow::{Context, ensure};
 use nix::errno::Errno;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, VsockAddr, bind, socket};
 use nova_daemon::guest::{GuestStream, ReceiveHelloError, VsockListener};
+use nova_proto::frame::Framing;
 use nova_proto::hello::{Hello, HelloKind};
 use nova_proto::ids::BootToken;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -146,7 +147,7 @@ fn cannot_bind_other_cid() -> CheckResult {
 }
 
 pub(super) fn hello(kind: HelloKind, token: BootToken, target: &str) -> Vec<u8> {
-    let hello = Hello { kind, framed: false, token: token.0, target: target.to_owned() };
+    let hello = Hello { kind, framing: Framing::Raw, token: token.0, target: target.to_owned() };
     // An oversized hello encodes as empty, which no check accepts as valid.
     hello.encode().unwrap_or_default()
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use anyhow::ensure;
 use nova_programs::link::Duplex;
+use nova_proto::frame::Framing;
 use nova_proto::hello::{Hello, HelloKind};
 use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
@@ -99,7 +100,7 @@ impl Transport {
             Self::Unix(path) => Box::new(UnixStream::connect(path).await?),
             Self::Guest { socket, token } => {
                 let mut stream = UnixStream::connect(socket).await?;
-                let hello = Hello { kind, framed: false, token: *token, target: String::new() };
+                let hello = Hello { kind, framing: Framing::Raw, token: *token, target: String::new() };
                 stream.write_all(&hello.encode()?).await?;
                 Box::new(stream)
             }

@@ -10,6 +10,7 @@ use std::sync::{Arc, LazyLock};
 
 use anyhow::{Context, bail, ensure};
 use nova_programs::link::Duplex;
+use nova_proto::frame::Framing;
 use nova_proto::hello::{HEADER_LEN, HelloStatus, parse_header};
 use nova_proto::link::MAX_HYBRID_LINE_LEN;
 use rustls_pki_types::pem::PemObject;
@@ -166,7 +167,10 @@ async fn accept_link_handshake(stream: &mut UnixStream) -> anyhow::Result<()> {
     let head = parse_header(&head)?;
     let mut target = vec![0; head.target_len];
     stream.read_exact(&mut target).await?;
-    ensure!(!head.with_target(&target)?.framed, "unexpected framing on a link that preserves half-close");
+    ensure!(
+        head.with_target(&target)?.framing == Framing::Raw,
+        "unexpected framing on a link that preserves half-close"
+    );
 
     stream.write_u8(HelloStatus::Ok as u8).await?;
     LINK_HANDSHAKES.fetch_add(1, Ordering::Relaxed);

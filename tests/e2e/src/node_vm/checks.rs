@@ -8,6 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use nova_programs::talk::{ScriptOutcome, Step};
 use nova_programs::tcp_first::GREETING;
+use nova_proto::frame::Framing;
 use nova_proto::hello::{Hello, HelloKind};
 use serde_json::Value;
 
@@ -204,7 +205,7 @@ fn check_direct_hello_rejected(node: &VmNode, token: [u8; 16]) -> anyhow::Result
     };
 
     let before = rejections()?.len();
-    let mut bytes = Hello { kind: HelloKind::Proxy, framed: false, token, target: String::new() }.encode()?;
+    let mut bytes = Hello { kind: HelloKind::Proxy, framing: Framing::Raw, token, target: String::new() }.encode()?;
     bytes.extend_from_slice(order_request("GET").as_bytes());
 
     let script = [Step::SendB64(STANDARD.encode(bytes)), Step::ReadAll];

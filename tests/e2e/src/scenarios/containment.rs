@@ -13,7 +13,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use nova_programs::agent;
 use nova_programs::talk::Step;
-use nova_proto::frame::Record;
+use nova_proto::frame::{Framing, Record};
 use nova_proto::hello::{Hello, HelloKind};
 use nova_proto::icmp::{Echo, Message};
 use nova_proto::link::{GUEST_PORT, HOST_PORT};
@@ -313,7 +313,7 @@ fn send(root: &Guest, bytes: &[u8]) -> anyhow::Result<()> {
 }
 
 fn hello(kind: HelloKind, token: [u8; 16], target: &str, payload: &[u8]) -> anyhow::Result<Vec<u8>> {
-    let mut bytes = Hello { kind, framed: true, token, target: target.to_owned() }.encode()?;
+    let mut bytes = Hello { kind, framing: Framing::Records, token, target: target.to_owned() }.encode()?;
     if !payload.is_empty() {
         bytes.extend(Record::Data(payload.len()).encode().iter().chain(payload));
     }

@@ -7,7 +7,7 @@ use anyhow::Context;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use nova_programs::talk::{ScriptOutcome, Step};
-use nova_proto::frame::Record;
+use nova_proto::frame::{Framing, Record};
 use nova_proto::hello::{Hello, HelloKind};
 use serde_json::Value;
 
@@ -197,7 +197,8 @@ fn spoof_hello(node: &LabNode, checks: &mut Checks) -> anyhow::Result<()> {
 fn hello_and_request(node: &LabNode, token: [u8; 16], timeout: Duration) -> anyhow::Result<ScriptOutcome> {
     let request =
         b"POST http://api.stripe.com/v1/charges/14 HTTP/1.1\r\nHost: api.stripe.com\r\nContent-Length: 0\r\n\r\n";
-    let mut bytes = Hello { kind: HelloKind::Proxy, framed: true, token, target: String::new() }.encode()?;
+    let mut bytes =
+        Hello { kind: HelloKind::Proxy, framing: Framing::Records, token, target: String::new() }.encode()?;
     bytes.extend(Record::Data(request.len()).encode());
     bytes.extend_from_slice(request);
     let script = [Step::SendB64(STANDARD.encode(bytes)), Step::ReadUntil("\r\n\r\n".into())];

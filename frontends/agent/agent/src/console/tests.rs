@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use nova_daemon::net::unix::{UnixListener, UnixStream};
 use nova_proto::container::{Message, MessageReader, WindowSize};
+use nova_proto::frame::Framing;
 use nova_proto::hello::{Hello, HelloKind, HelloStatus};
 use nova_proto::link::{CONSOLE_PORT, hybrid_connect};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf, split};
@@ -67,7 +68,7 @@ impl Fixture {
 
     async fn accept_hello(&self) -> Peer {
         let mut stream = self.guest.accept().await.unwrap();
-        let hello = Hello { kind: HelloKind::Console, framed: false, token: TOKEN, target: String::new() };
+        let hello = Hello { kind: HelloKind::Console, framing: Framing::Raw, token: TOKEN, target: String::new() };
         let connect = (hybrid_connect(CONSOLE_PORT).into_bytes(), &b"OK 1\n"[..]);
         for (expected, response) in [connect, (hello.encode().unwrap(), &[HelloStatus::Ok as u8])] {
             let mut received = vec![0; expected.len()];
