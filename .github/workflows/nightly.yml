@@ -73,10 +73,8 @@ jobs:
           apt-get update && apt-get install --yes zstd
           mkdir /var/tmp/kata
           release=https://github.com/kata-containers/kata-containers/releases/download/$KATA_VERSION
-          for name in kata-static kata-go-static; do
-            curl --fail --silent --show-error --location "$release/$name-$KATA_VERSION-amd64.tar.zst" |
-              tar --extract --zstd --directory /var/tmp/kata --exclude '*nvidia*' --exclude '*confidential*'
-          done
+          curl --fail --silent --show-error --location "$release/kata-static-$KATA_VERSION-amd64.tar.zst" |
+            tar --extract --zstd --directory /var/tmp/kata --exclude '*nvidia*' --exclude '*confidential*'
       - run: .ci/run --all --group kata
 
   fuzz:

@@ -66,8 +66,7 @@ kata:
   enabled: true
   # The directory on the node that Kata is installed in.
   prefix: /opt/kata
-  # Kata's configuration file on the node, which also selects the shim. Defaults to that of runtime-rs for QEMU, or else
-  # that of the Go runtime.
+  # Kata's configuration file on the node. Defaults to that of runtime-rs for QEMU.
   config: ""
   # Added to each pod's resource requests. The VM takes 256Mi of the memory, and QEMU and Kata's shim the rest.
   overhead: {cpu: 250m, memory: 384Mi}

@@ -26,22 +26,11 @@ mount_cgroups() {
 
 # Gives the node Kata, and the things that Kata expects of a host.
 install_kata() {
-  local defaults=/opt/kata/share/defaults/kata-containers
   mkdir -p "$disk"/kata/{upper,work}
   mount -t overlay -o "lowerdir=$KATA,upperdir=$disk/kata/upper,workdir=$disk/kata/work" overlay /opt/kata
-  if [[ -n ${SLOWDOWN:-} ]]; then
-    # runtime-rs gives a guest 3 seconds to boot, which several emulated ones exceed even on slow clocks.
-    mkdir -p $defaults/runtime-rs/config.d
-    echo 'agent.kata.reconnect_timeout_ms = 60000' >$defaults/runtime-rs/config.d/emulation.toml
-  fi
 
   # This holds the guests' memory. Huge pages save most of their exits, each of which is slow under emulation.
   mount -t tmpfs -o size=100%,huge=always tmpfs /dev/shm
-  # The Go shim does not start without syslog. On a host with systemd, /dev/log is a link into /run.
-  if [[ ! -S /dev/log ]]; then
-    mkdir -p /run/systemd/journal
-    serve syslogd busybox syslogd -n -O /var/log/syslog
-  fi
 }
 
 # Starts node 1 or 2 of a two-node cluster.

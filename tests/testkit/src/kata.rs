@@ -7,12 +7,22 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use crate::programs::write_script;
+
 /// The Go shim's response to `GET /agent-url`.
 pub const GO_AGENT_URL: &str = include_str!("../fixtures/kata/agent-url-go.http");
 /// The response of runtime-rs to `GET /agent-url`.
 pub const RUST_AGENT_URL: &str = include_str!("../fixtures/kata/agent-url-rs.http");
 /// The mounts, hooks and seccomp profile that Kata received for a container. Node.js 24 aborted under that profile.
 pub const ADJUSTED_SPEC: &str = include_str!("../fixtures/kata/adjusted-spec.json");
+
+/// Writes a program that responds to `--version` as runtime-rs does.
+pub fn write_shim(path: &Path, version: &str) {
+    let output =
+        format!("Kata Containers containerd shim (Rust): id: io.containerd.kata.v2, version: {version}, commit: 0");
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    write_script(path, &format!("#!/bin/sh\necho '{output}'\n"));
+}
 
 /// A shim's monitor socket, which is served until the process exits.
 pub struct FakeShim {

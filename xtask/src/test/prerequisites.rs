@@ -35,7 +35,7 @@ pub(crate) enum HostRequirement {
     InitialNetwork,
     /// Minimum kernel version.
     Linux(u32, u32),
-    /// An installation of Kata Containers with both shims. No package registry has one.
+    /// An installation of Kata Containers. No package registry has one.
     Kata,
 }
 
@@ -122,9 +122,7 @@ fn check_kata() -> anyhow::Result<()> {
     let dir = Path::new(&dir);
     ensure!(dir.is_absolute(), "needs an absolute path in NOVA_KATA_DIR");
 
-    for (shim_dir, tarball) in [("runtime-rs/bin", "kata-static"), ("bin", "kata-go-static")] {
-        let shim = dir.join(shim_dir).join("containerd-shim-kata-v2");
-        ensure!(shim.exists(), "needs {}, from the tarball {tarball}", shim.display());
-    }
+    let shim = dir.join("runtime-rs/bin/containerd-shim-kata-v2");
+    ensure!(shim.exists(), "needs {}, from the tarball kata-static", shim.display());
     Ok(())
 }

@@ -10,3 +10,4 @@ pub mod cni;
 pub mod push;
 pub mod qemu;
 pub mod shim;
+pub mod version;

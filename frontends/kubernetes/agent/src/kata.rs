@@ -129,7 +129,7 @@ fn detect(options: &KataOptions) -> anyhow::Result<Installation> {
 }
 
 fn configure(options: &KataOptions) -> anyhow::Result<()> {
-    // The Go runtime names the mount after the link, and runtime-rs after its target.
+    // Kata names the mount after the link's target.
     let release = Path::new(crate::paths::CURRENT_RELEASE).canonicalize().context("failed to find the release")?;
     detect(options)?.configure(Path::new(HANDLER_DIR), &release)
 }

@@ -46,6 +46,8 @@ pub(super) async fn serve(
         format!("--shared-dir={}", view.display()),
     ];
     command.extend(["--sandbox=namespace", "--log-level=error"].map(String::from));
+    // File handles need `CAP_DAC_READ_SEARCH`, with which a compromised daemon could open files outside the share.
+    command.push("--inode-file-handles=never".to_owned());
     command.extend(match owner {
         ShareOwner::Host { uid, gid } => host_args(uid, gid, app_uid),
         ShareOwner::Guests => volume_args(app_uid),

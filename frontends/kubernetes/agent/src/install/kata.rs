@@ -21,29 +21,23 @@ const SHIM: &str = "containerd-shim-kata-v2";
 /// Name of Kata's configuration, merged with its drop-ins and ours. A single file can be replaced atomically.
 const CONFIG: &str = "configuration.toml";
 const DROP_IN: &str = include_str!("../../../../../deploy/kata/10-nova.toml");
-/// The drop-in's key for QEMU's option `-sandbox`.
-const SECCOMP_KEY: &str = "seccomp_sandbox";
-/// The drop-in's key for the memory that a VM has beyond its containers' limits. The Go runtime ignores it.
-const OVERHEAD_KEY: &str = "overhead_memory";
+/// Path of runtime-rs below the prefix.
+const KATA_SHIM: &str = "runtime-rs/bin/containerd-shim-kata-v2";
+/// Path of its configuration for QEMU below the prefix.
+const KATA_CONFIG: &str = "share/defaults/kata-containers/runtime-rs/configuration-qemu-runtime-rs.toml";
+/// The guest's directory in which each of `sandbox_bind_mounts` appears under its base name.
+const GUEST_MOUNTS: &str = "/run/kata-containers/shared/containers/passthrough/sandbox-mounts";
+/// The paths of the drop-in's settings that a site may raise.
+const MINIMUMS: [[&str; 3]; 2] = [["hypervisor", "qemu", "overhead_memory"], ["agent", "kata", "reconnect_timeout_ms"]];
+/// The drop-in's arguments for virtiofsd that are not Kata's defaults.
+const VIRTIOFSD_ARGS: [&str; 2] = ["--inode-file-handles=never", "--modcaps=-mknod"];
+/// Parts of the names of the options that confine virtiofsd, in its own syntax and in that of `-o`.
+const VIRTIOFSD_CONFINEMENT: [&str; 5] = ["sandbox", "seccomp", "modcaps", "file-handles", "file_handles"];
 /// Devices without which Kata cannot start QEMU, and how to get them.
 const DEVICES: [(&str, &str); 2] = [
     ("/dev/kvm", "use a node with hardware or nested virtualization"),
     ("/dev/vhost-vsock", "load the kernel module vhost_vsock"),
 ];
-
-/// Kata's default runtime since version 4.0.
-const RUNTIME_RS: Runtime = Runtime {
-    shim: "runtime-rs/bin/containerd-shim-kata-v2",
-    config: "share/defaults/kata-containers/runtime-rs/configuration-qemu-runtime-rs.toml",
-    guest_mounts: "/run/kata-containers/shared/containers/passthrough/sandbox-mounts",
-    seccomp_key: SECCOMP_KEY,
-};
-const RUNTIME_GO: Runtime = Runtime {
-    shim: "bin/containerd-shim-kata-v2",
-    config: "share/defaults/kata-containers/configuration-qemu.toml",
-    guest_mounts: "/run/kata-containers/shared/containers/sandbox-mounts",
-    seccomp_key: "seccompsandbox",
-};
 
 /// Where to look for Kata on the host.
 #[derive(Debug, Clone, clap::Args)]
@@ -51,7 +45,7 @@ pub(crate) struct KataOptions {
     /// The directory that Kata is installed in
     #[arg(long, value_name = "DIR", default_value = "/opt/kata")]
     kata_prefix: PathBuf,
-    /// Kata's configuration [default: that for QEMU, preferring runtime-rs]
+    /// Kata's configuration [default: that of runtime-rs for QEMU]
     #[arg(long, value_name = "FILE")]
     kata_config: Option<PathBuf>,
 }
@@ -59,26 +53,11 @@ pub(crate) struct KataOptions {
 /// A Kata installation that nova supports.
 #[derive(Debug)]
 pub(crate) struct Installation {
-    runtime: Runtime,
     shim: PathBuf,
     /// The site's configuration, including its drop-ins.
     config: Table,
     bind_mounts: Vec<String>,
-    /// The site's [`OVERHEAD_KEY`], or 0.
-    overhead_mib: i64,
-}
-
-/// One of Kata's two shim implementations.
-#[derive(Debug, Clone, Copy)]
-struct Runtime {
-    /// Path of the shim below the prefix.
-    shim: &'static str,
-    /// Path of its configuration for QEMU below the prefix.
-    config: &'static str,
-    /// The guest's directory in which each of `sandbox_bind_mounts` appears under its base name.
-    guest_mounts: &'static str,
-    /// Its name for [`SECCOMP_KEY`].
-    seccomp_key: &'static str,
+    qemu: HypervisorSettings,
 }
 
 /// The keys of Kata's configuration that nova depends on.
@@ -89,7 +68,7 @@ struct Settings {
     runtime: RuntimeSettings,
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct HypervisorSettings {
     path: String,
@@ -97,10 +76,10 @@ struct HypervisorSettings {
     image: String,
     initrd: String,
     virtio_fs_daemon: String,
+    virtio_fs_extra_args: Vec<String>,
     shared_fs: String,
     guest_hook_path: String,
     rootless: bool,
-    overhead_memory: i64,
 }
 
 #[derive(Default, Deserialize)]
@@ -117,6 +96,7 @@ pub(super) fn handler() -> serde_json::Value {
     json!({
         "runtime_type": "io.containerd.kata.v2",
         "runtime_path": dir.join(SHIM),
+        "privileged_without_host_devices": true,
         "options": {"ConfigPath": dir.join(CONFIG)},
     })
 }
@@ -137,52 +117,44 @@ pub(crate) fn check_devices() -> anyhow::Result<()> {
 impl KataOptions {
     /// Finds the installation. The error names the missing file or the unsupported setting, and a remedy.
     pub(crate) fn detect(&self) -> anyhow::Result<Installation> {
-        let path = self.config_path()?;
+        let shim = self.kata_prefix.join(KATA_SHIM);
+        ensure!(
+            shim.exists(),
+            "Kata's runtime-rs is not installed in {}; install Kata 4.1 or later, or set the chart's kata.prefix",
+            self.kata_prefix.display()
+        );
+        nova_kata::version::check(&shim)?;
+
+        let path = self.kata_config.clone().unwrap_or_else(|| self.kata_prefix.join(KATA_CONFIG));
+        ensure!(path.exists(), "{} does not exist; create it, or change the chart's kata.config", path.display());
         let config = read_config(&path)?;
 
         let settings: Settings = config.clone().try_into().with_context(|| format!("{} is invalid", path.display()))?;
-        settings.check().with_context(|| format!("cannot use {}", path.display()))?;
+        let bind_mounts = settings.runtime.sandbox_bind_mounts.clone();
+        let qemu = settings.into_qemu().with_context(|| format!("cannot use {}", path.display()))?;
 
-        let runtime = if settings.runtime.hypervisor_name.is_some() { RUNTIME_RS } else { RUNTIME_GO };
-        let shim = self.kata_prefix.join(runtime.shim);
-        ensure!(shim.exists(), "{} does not exist; install it, or set the chart's kata.prefix", shim.display());
-
-        let overhead_mib = settings.hypervisor["qemu"].overhead_memory;
-        Ok(Installation { runtime, shim, config, bind_mounts: settings.runtime.sandbox_bind_mounts, overhead_mib })
-    }
-
-    fn config_path(&self) -> anyhow::Result<PathBuf> {
-        if let Some(path) = &self.kata_config {
-            ensure!(path.exists(), "{} does not exist; create it, or change the chart's kata.config", path.display());
-            return Ok(path.clone());
-        }
-
-        for runtime in [RUNTIME_RS, RUNTIME_GO] {
-            let path = self.kata_prefix.join(runtime.config);
-            if path.exists() && self.kata_prefix.join(runtime.shim).exists() {
-                return Ok(path);
-            }
-        }
-
-        let prefix = self.kata_prefix.display();
-        bail!("Kata for QEMU is not installed in {prefix}; install it, or set the chart's kata.prefix")
+        Ok(Installation { shim, config, bind_mounts, qemu })
     }
 }
 
 impl Installation {
     /// Makes the handler in `dir` start new pods with this installation, and with the programs in `release`.
     pub(crate) fn configure(self, dir: &Path, release: &Path) -> anyhow::Result<()> {
-        let Self { runtime, shim, mut config, mut bind_mounts, overhead_mib } = self;
+        let Self { shim, mut config, mut bind_mounts, qemu } = self;
         let name = release.file_name().context("the release directory has no name")?;
-        let hook_path = format!("{}/{}", runtime.guest_mounts, name.display());
+        let hook_path = format!("{GUEST_MOUNTS}/{}", name.display());
         bind_mounts.push(release.display().to_string());
 
-        let paths = toml! {
-            hypervisor = { qemu = { guest_hook_path = (hook_path) } }
+        let mut virtiofsd_args: Vec<&str> = qemu.own_virtiofsd_args().collect();
+        virtiofsd_args.extend(VIRTIOFSD_ARGS);
+
+        let drop_in = drop_in(&config)?;
+        let derived = toml! {
+            hypervisor = { qemu = { guest_hook_path = (hook_path), virtio_fs_extra_args = (virtiofsd_args) } }
             runtime = { sandbox_bind_mounts = (bind_mounts) }
         };
-        merge(&mut config, drop_in(runtime, overhead_mib)?);
-        merge(&mut config, paths);
+        merge(&mut config, drop_in);
+        merge(&mut config, derived);
 
         let text = format!("# Written by nova-kube-agent. Edit Kata's own configuration instead.\n{config}");
         fs::write(&dir.join(CONFIG), Some(&text))?;
@@ -197,19 +169,17 @@ impl Installation {
 }
 
 impl Settings {
-    fn check(&self) -> anyhow::Result<()> {
-        // The Go runtime uses any one of the sections.
-        let names: Vec<_> = match &self.runtime.hypervisor_name {
-            Some(name) => vec![name],
-            None => self.hypervisor.keys().collect(),
-        };
+    /// Returns the settings of the selected hypervisor, if nova can use them.
+    fn into_qemu(mut self) -> anyhow::Result<HypervisorSettings> {
+        const REMEDY: &str = "set the chart's kata.config to a configuration of runtime-rs for QEMU";
 
+        let Some(name) = self.runtime.hypervisor_name else { bail!("the Go runtime is unsupported; {REMEDY}") };
         // Other VMMs connect through Unix sockets that only root can reach.
-        if let Some(name) = names.into_iter().find(|name| *name != "qemu") {
-            bail!("hypervisor {name} is unsupported; set the chart's kata.config to a configuration for QEMU");
-        }
+        ensure!(name == "qemu", "hypervisor {name} is unsupported; {REMEDY}");
 
-        self.hypervisor.get("qemu").context("it has no [hypervisor.qemu] section; add one")?.check()
+        let qemu = self.hypervisor.remove("qemu").context("it has no [hypervisor.qemu] section; add one")?;
+        qemu.check()?;
+        Ok(qemu)
     }
 }
 
@@ -221,24 +191,34 @@ impl HypervisorSettings {
         ensure!(self.shared_fs == "virtio-fs", "shared_fs is {:?}, not \"virtio-fs\"; {REMEDY}", self.shared_fs);
         ensure!(!self.rootless, "rootless = true gives nova's hooks another path in each guest; {REMEDY}");
 
+        for arg in self.own_virtiofsd_args() {
+            let is_confinement = VIRTIOFSD_CONFINEMENT.iter().any(|name| arg.contains(name));
+            ensure!(!is_confinement, "{arg} in virtio_fs_extra_args changes how virtiofsd is confined; {REMEDY}");
+        }
+
         // kata-deploy unpacks one component at a time.
         for file in [&self.path, &self.kernel, &self.image, &self.initrd, &self.virtio_fs_daemon] {
             ensure!(file.is_empty() || Path::new(file).exists(), "{file} does not exist; complete Kata's installation");
         }
         Ok(())
     }
+
+    /// Returns the site's arguments without those that nova adds, because virtiofsd rejects a repeated option.
+    fn own_virtiofsd_args(&self) -> impl Iterator<Item = &str> {
+        self.virtio_fs_extra_args.iter().map(String::as_str).filter(|arg| !VIRTIOFSD_ARGS.contains(arg))
+    }
 }
 
-/// Returns nova's settings for `runtime`. A site may give its VMs more memory than they do.
-fn drop_in(runtime: Runtime, site_overhead_mib: i64) -> anyhow::Result<Table> {
+/// Returns nova's settings, without the [`MINIMUMS`] that `site` exceeds.
+fn drop_in(site: &Table) -> anyhow::Result<Table> {
     let mut settings: Table = DROP_IN.parse()?;
-    let qemu = settings["hypervisor"]["qemu"].as_table_mut().context("the drop-in has no settings for QEMU")?;
 
-    let sandbox = qemu.remove(SECCOMP_KEY).context("the drop-in does not confine QEMU")?;
-    qemu.insert(runtime.seccomp_key.to_owned(), sandbox);
-
-    if qemu[OVERHEAD_KEY].as_integer() < Some(site_overhead_mib) {
-        qemu.remove(OVERHEAD_KEY);
+    for [kind, name, key] in MINIMUMS {
+        let section = settings[kind][name].as_table_mut().with_context(|| format!("the drop-in has no {kind}"))?;
+        let raised = site.get(kind).and_then(|sections| sections.get(name)?.get(key)?.as_integer());
+        if raised > section[key].as_integer() {
+            section.remove(key);
+        }
     }
     Ok(settings)
 }
@@ -265,12 +245,13 @@ fn read_table(path: &Path) -> anyhow::Result<Table> {
 
 #[cfg(test)]
 mod tests {
+    use nova_testkit::kata::write_shim;
     use tempfile::TempDir;
 
     use super::*;
 
-    const GO_CONFIG: &str = "[hypervisor.qemu]\nshared_fs = 'virtio-fs'\nenable_annotations = ['kernel_params']\n\
-                             [runtime]\ninternetworking_model = 'tcfilter'\n";
+    const SITE_CONFIG: &str = "[hypervisor.qemu]\nshared_fs = 'virtio-fs'\nenable_annotations = ['kernel_params']\n\
+                               [runtime]\ninternetworking_model = 'tcfilter'\nhypervisor_name = 'qemu'";
 
     /// A directory with kata-deploy's layout, and the handler's directory.
     struct Host(TempDir);
@@ -288,15 +269,14 @@ mod tests {
             fs::write(&self.path(name), Some(text)).unwrap();
         }
 
-        fn install_go(&self) {
-            self.write(RUNTIME_GO.shim, "");
-            self.write(RUNTIME_GO.config, GO_CONFIG);
+        fn install(&self) {
+            write_shim(&self.path(KATA_SHIM), "4.1.0");
+            self.write("runtimes/qemu.toml", SITE_CONFIG);
+            fs::replace(&self.path(KATA_CONFIG), |link| symlink(self.path("runtimes/qemu.toml"), link)).unwrap();
         }
 
-        fn install_rs(&self) {
-            self.write(RUNTIME_RS.shim, "");
-            self.write("runtimes/qemu.toml", &format!("{GO_CONFIG}hypervisor_name = 'qemu'"));
-            fs::replace(&self.path(RUNTIME_RS.config), |link| symlink(self.path("runtimes/qemu.toml"), link)).unwrap();
+        fn problem(&self, config: Option<&str>) -> String {
+            format!("{:#}", self.detect(config).unwrap_err())
         }
 
         fn detect(&self, config: Option<&str>) -> anyhow::Result<Installation> {
@@ -322,14 +302,10 @@ mod tests {
         let host = Host::new();
         assert!(host.detect(None).is_err());
 
-        host.install_go();
-        let config = host.configure("/releases/1");
-        assert_eq!(host.shim(), host.path(RUNTIME_GO.shim));
-        assert_eq!(hook_path(&config), "/run/kata-containers/shared/containers/sandbox-mounts/1");
-
-        host.install_rs();
+        host.install();
+        host.configure("/releases/1");
         let config = host.configure("/releases/2");
-        assert_eq!(host.shim(), host.path(RUNTIME_RS.shim));
+        assert_eq!(host.shim(), host.path(KATA_SHIM));
         assert_eq!(hook_path(&config), "/run/kata-containers/shared/containers/passthrough/sandbox-mounts/2");
         assert_eq!(config["runtime"]["sandbox_bind_mounts"], vec!["/releases/2"].into());
     }
@@ -337,7 +313,7 @@ mod tests {
     #[test]
     fn stays_configured_while_kata_is_missing() {
         let host = Host::new();
-        host.install_rs();
+        host.install();
         assert!(!is_configured(&host.path("handler")));
 
         host.configure("/releases/1");
@@ -346,19 +322,18 @@ mod tests {
     }
 
     #[test]
-    fn explicit_config_selects_its_shim() {
+    fn refuses_older_kata() {
         let host = Host::new();
-        host.install_go();
-        host.install_rs();
+        host.install();
+        write_shim(&host.path(KATA_SHIM), "3.30.0");
 
-        assert_eq!(host.detect(Some(RUNTIME_GO.config)).unwrap().shim, host.path(RUNTIME_GO.shim));
-        assert!(host.detect(Some("missing.toml")).is_err());
+        assert_eq!(host.problem(None), "Kata 3.30.0 is too old; install Kata 4.1 or later");
     }
 
     #[test]
     fn site_drop_ins_cannot_add_network() {
         let host = Host::new();
-        host.install_rs();
+        host.install();
         host.write("runtimes/config.d/10-site.toml", "hypervisor.qemu.default_memory = 512");
         host.write(
             "runtimes/config.d/zzz.toml",
@@ -373,54 +348,51 @@ mod tests {
     }
 
     #[test]
-    fn confines_qemu_under_both_shims() {
+    fn narrows_virtiofsd() {
         let host = Host::new();
-        let is_confined = |key: &str| {
-            let config = host.configure("/releases/1");
-            config["hypervisor"]["qemu"][key].as_str().unwrap().starts_with("on,obsolete=deny")
-        };
+        host.install();
+        host.write("runtimes/config.d/site.toml", "hypervisor.qemu.virtio_fs_extra_args = ['--modcaps=-mknod', '-d']");
 
-        host.install_go();
-        assert!(is_confined("seccompsandbox"));
-
-        host.install_rs();
-        host.write("runtimes/config.d/site.toml", "hypervisor.qemu.seccomp_sandbox = 'off'");
-        assert!(is_confined("seccomp_sandbox"));
+        let args = |config: Table| config["hypervisor"]["qemu"]["virtio_fs_extra_args"].as_array().unwrap().clone();
+        let ours = VIRTIOFSD_ARGS.map(toml::Value::from);
+        assert_eq!(args(host.configure("/releases/1")), [&["-d".into()], &ours[..]].concat());
+        assert!(args(DROP_IN.parse().unwrap()).ends_with(&ours));
     }
 
     #[test]
-    fn site_can_only_raise_overhead() {
+    fn site_can_only_raise_minimums() {
         let host = Host::new();
-        host.install_rs();
+        host.install();
 
-        for (site, expected) in [(32, 256), (512, 512)] {
-            host.write("runtimes/config.d/site.toml", &format!("hypervisor.qemu.overhead_memory = {site}"));
-            assert_eq!(host.configure("/releases/1")["hypervisor"]["qemu"][OVERHEAD_KEY], expected.into());
+        for ([kind, name, key], minimum) in MINIMUMS.into_iter().zip([256, 45_000]) {
+            for (site, expected) in [(minimum - 1, minimum), (minimum + 1, minimum + 1)] {
+                host.write("runtimes/config.d/site.toml", &format!("{kind}.{name}.{key} = {site}"));
+                assert_eq!(host.configure("/releases/1")[kind][name][key], expected.into());
+            }
         }
     }
 
     #[test]
     fn names_unsupported_settings() {
         let host = Host::new();
-        // A working Go runtime must not hide the problem.
-        host.install_go();
-        host.install_rs();
+        host.install();
 
         for (setting, expected) in [
             ("runtime.hypervisor_name = 'dragonball'", "hypervisor dragonball"),
             ("hypervisor.qemu.guest_hook_path = '/hooks'", "guest_hook_path"),
             ("hypervisor.qemu.shared_fs = 'none'", "shared_fs is \"none\""),
             ("hypervisor.qemu.rootless = true", "rootless"),
+            ("hypervisor.qemu.virtio_fs_extra_args = ['-o', 'sandbox=none']", "sandbox=none in"),
             ("hypervisor.qemu.image = '/missing.img'", "/missing.img"),
             ("[hypervisor", "site.toml is not valid"),
         ] {
             host.write("runtimes/config.d/site.toml", setting);
-            let problem = format!("{:#}", host.detect(None).unwrap_err());
+            let problem = host.problem(None);
             assert!(problem.contains(expected), "{problem}");
         }
 
-        host.write("clh.toml", "[hypervisor.clh]");
-        let problem = format!("{:#}", host.detect(Some("clh.toml")).unwrap_err());
-        assert!(problem.contains("hypervisor clh"), "{problem}");
+        host.write("go.toml", "[hypervisor.qemu]");
+        assert!(host.problem(Some("go.toml")).contains("the Go runtime is unsupported"));
+        assert!(host.problem(Some("missing.toml")).contains("missing.toml does not exist"));
     }
 }

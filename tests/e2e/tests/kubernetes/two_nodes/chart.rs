@@ -31,7 +31,7 @@ pub(super) fn uninstall_is_refused_while_in_use(cluster: &Cluster) -> anyhow::Re
 
 fn kata_pod_stays_pending(cluster: &Cluster) -> anyhow::Result<()> {
     let nodes = cluster.kubectl("get nodeconfigs")?;
-    ensure!(nodes.contains("class nova is unavailable: Kata for QEMU is not installed in /opt/kata"), "{nodes}");
+    ensure!(nodes.contains("class nova is unavailable: Kata's runtime-rs is not installed in /opt/kata"), "{nodes}");
     create_pod(cluster, "kata", |spec| (spec["runtimeClassName"], spec["nodeName"]) = (json!("nova"), Value::Null))?;
     never_starts(cluster, "kata", "didn't match Pod's node affinity/selector")
 }

@@ -22,9 +22,6 @@ prepare_containerd() {
 }
 
 start_containerd() {
-    # An emulated node has longer timeouts.
-    find /opt/kata/share/defaults -name emulation.toml -exec cp {} /etc/kata-containers/nova/config.d/ \;
-
     containerd &> containerd.log &
     eventually ctr version
     ctr --namespace k8s.io images import "$scenarios/../app.tar"

@@ -5,7 +5,7 @@ mod resources;
 use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
-use nova_e2e::kubernetes::{Cluster, KataNode, NODES, wait_until};
+use nova_e2e::kubernetes::{Cluster, KataNode, NODES};
 use nova_testkit::workspace_root;
 
 use super::agent::Site;
@@ -14,8 +14,6 @@ use crate::machine::image;
 use crate::platform;
 
 const RUST_SHIM: &str = "/opt/kata/runtime-rs/bin/containerd-shim-kata-v2";
-const GO_SHIM: &str = "/opt/kata/bin/containerd-shim-kata-v2";
-const GO_CONFIG: &str = "/opt/kata/share/defaults/kata-containers/configuration-qemu.toml";
 
 /// The steps, in order. The Go agent's supervisors need the vsock ports, so they run before the chart's.
 const STEPS: &[(&str, Step)] = &[
@@ -35,7 +33,6 @@ const STEPS: &[(&str, Step)] = &[
     ("stalled-connections", resources::survive_stalled_connections),
     ("busy-cpu", resources::probe_busy_app),
     ("last-data", resources::deliver_last_data),
-    ("go-shim", use_go_shim),
 ];
 
 #[test]
@@ -69,26 +66,6 @@ fn run_go_agent(cluster: &Cluster) -> anyhow::Result<()> {
 
 fn confine_qemu(cluster: &Cluster) -> anyhow::Result<()> {
     call_and_inspect(cluster, RUST_SHIM)
-}
-
-/// Switches the class to the Go runtime, and repeats the steps that depend on the shim.
-fn use_go_shim(cluster: &Cluster) -> anyhow::Result<()> {
-    select_shim(cluster, GO_CONFIG, GO_SHIM)?;
-    let result = call_and_inspect(cluster, GO_SHIM).and_then(|()| resources::deliver_last_data(cluster));
-
-    select_shim(cluster, "", RUST_SHIM)?;
-    result
-}
-
-fn select_shim(cluster: &Cluster, config: &str, shim: &str) -> anyhow::Result<()> {
-    cluster.install_chart(&format!("--reuse-values --set kata.config={config}"))?;
-    release::wait_ready(cluster)?;
-
-    wait_until("the handler has the shim", || {
-        let target = cluster.on(NODES[0], "readlink /var/lib/nova/kata/containerd-shim-kata-v2")?;
-        ensure!(target.trim() == shim, "it has {target}");
-        Ok(())
-    })
 }
 
 /// Calls a Kata pod from the other node, and examines its QEMU from the host.
