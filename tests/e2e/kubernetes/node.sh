@@ -28,9 +28,6 @@ mount_cgroups() {
 install_kata() {
   mkdir -p "$disk"/kata/{upper,work}
   mount -t overlay -o "lowerdir=$KATA,upperdir=$disk/kata/upper,workdir=$disk/kata/work" overlay /opt/kata
-
-  # This holds the guests' memory. Huge pages save most of their exits, each of which is slow under emulation.
-  mount -t tmpfs -o size=100%,huge=always tmpfs /dev/shm
 }
 
 # Starts node 1 or 2 of a two-node cluster.

@@ -122,6 +122,17 @@ pub enum Command {
         /// Path of the monitor's configuration
         config: PathBuf,
     },
+    /// Run the QEMU of a Kata pod in a jail (internal)
+    #[command(hide = true)]
+    JailQemu {
+        /// Kata's shim, whose version is checked
+        shim: PathBuf,
+        /// Kata's QEMU
+        qemu: PathBuf,
+        /// The arguments that the shim passes to QEMU
+        #[arg(last = true)]
+        args: Vec<String>,
+    },
     /// Start a child process of the agent (internal)
     #[command(hide = true)]
     Launch {

@@ -16,7 +16,7 @@ use nova_agent::{app, console, load_placements};
 use nova_alloc::{AccountingAllocator, enable_wipe_on_free};
 use nova_daemon::logging;
 use nova_daemon::terminal::{CliError, print};
-use nova_launcher::{Launch, kill_user_processes};
+use nova_launcher::{Launch, exec_kata_qemu, kill_user_processes};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The exit code that shells report for SIGTERM.
@@ -39,6 +39,11 @@ fn main() -> ExitCode {
 fn dispatch(command: Command) -> anyhow::Result<ExitCode> {
     match command {
         Command::Launch { launch } => return Launch::run(&launch),
+        Command::JailQemu { shim, qemu, args } => {
+            nova_kata::version::check(&shim)?;
+            let Err(error) = exec_kata_qemu(&qemu, args);
+            return Err(error);
+        }
         Command::Vacate { user } => kill_user_processes(user)?,
         Command::Run(options) => {
             logging::init()?;

@@ -18,8 +18,8 @@
 //! A detached child has no parent-death signal. It waits until the agent has recorded it for later adoption, and exits
 //! if the agent dies first.
 //!
-//! [`Launch::run`] and [`kill_user_processes`] are the `main` functions of helper processes. Their errors are only
-//! printed to the child's log, so they use `anyhow`.
+//! [`Launch::run`], [`exec_kata_qemu`] and [`kill_user_processes`] are the `main` functions of helper processes. Their
+//! errors are only printed to the child's log, so they use `anyhow`.
 
 mod apparmor;
 mod cgroup;
@@ -27,6 +27,7 @@ mod chmod;
 mod confine;
 mod jail;
 mod jailed;
+mod kata;
 mod monitor;
 mod mounts;
 mod overlay;
@@ -51,7 +52,8 @@ use nova_profile::filter_for_file_server;
 use serde::{Deserialize, Serialize};
 
 use cgroup::GuestCgroup;
-pub use jail::{Jail, Role};
+pub use jail::{Jail, QEMU_SANDBOX, Role};
+pub use kata::{KATA_USERS, KataUsersError, check_kata_users, exec_kata_qemu};
 pub use mounts::{ContainerMounts, LinkMount, Mounts, STORAGE_DIR};
 use overlay::Overlays;
 pub use share::{SHARED_FILE_NAME, Share};

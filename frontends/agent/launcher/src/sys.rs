@@ -1,5 +1,5 @@
 //! System calls that have no safe wrapper in our dependencies.
-#![allow(unsafe_code, reason = "seccomp(2), close_range(2) and mount_setattr(2) have no safe wrapper")]
+#![allow(unsafe_code, reason = "these calls have no safe wrapper, or take a descriptor that has no owner")]
 
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::{io, ptr};
@@ -49,6 +49,13 @@ pub(super) fn close_inherited_fds_on_exec() -> io::Result<()> {
     // SAFETY: the call takes no pointer. With this flag it closes nothing, so every owned descriptor stays valid.
     let result = unsafe { libc::syscall(libc::SYS_close_range, 3, libc::c_uint::MAX, libc::CLOSE_RANGE_CLOEXEC) };
     Errno::result(result)?;
+    Ok(())
+}
+
+/// Clears close-on-exec on `fd`, which may have been inherited.
+pub(super) fn keep_open_on_exec(fd: RawFd) -> io::Result<()> {
+    // SAFETY: the call takes no pointer and closes nothing. It fails with `EBADF` if the descriptor is not open.
+    Errno::result(unsafe { libc::fcntl(fd, libc::F_SETFD, 0) })?;
     Ok(())
 }
 

@@ -125,6 +125,7 @@ pub(crate) fn unavailable_message(status: &NodeConfigStatus) -> Option<String> {
 fn detect(options: &KataOptions) -> anyhow::Result<Installation> {
     let installation = options.detect()?;
     kata::check_devices()?;
+    nova_launcher::check_kata_users()?;
     Ok(installation)
 }
 

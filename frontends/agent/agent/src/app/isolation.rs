@@ -1,6 +1,8 @@
 //! Checks that the node's components are isolated from each other. Sharing a UID would expose memory and sockets, and
 //! sharing a network would allow address takeover.
 
+use nova_launcher::KATA_USERS;
+
 use crate::children::IdRange;
 use crate::cli::RunOptions;
 
@@ -11,6 +13,8 @@ pub enum IsolationError {
     Overlap,
     #[error("{flag} includes {id}, which is already used by a supervisor: choose another range")]
     SupervisorId { flag: &'static str, id: u32 },
+    #[error("{0} includes IDs from {first} on, which Kata's VMMs use: choose another range", first = KATA_USERS.start)]
+    KataUsers(&'static str),
     #[error("{0} requires root in order to start processes as other users")]
     NotRoot(&'static str),
     #[error("--vmm-users only applies to microVMs: remove it, or use --guests microvm")]
@@ -42,6 +46,9 @@ pub(crate) fn check(options: &RunOptions) -> Result<(), IsolationError> {
     for (flag, range) in ranges {
         if let Some(&id) = supervisor_ids.iter().find(|id| range.contains(**id)) {
             return Err(IsolationError::SupervisorId { flag, id });
+        }
+        if range.overlaps(&IdRange { first: KATA_USERS.start, last: KATA_USERS.end - 1 }) {
+            return Err(IsolationError::KataUsers(flag));
         }
         if !nix::unistd::geteuid().is_root() {
             return Err(IsolationError::NotRoot(flag));
@@ -87,6 +94,7 @@ mod tests {
         let dedicated = ["--dedicated-config", "t", "--dedicated-dir", "d", "--dedicated-users", "500-600"];
         for (extra, expected) in [
             (vec!["--vmm-users", "600-700"], "overlap"),
+            (vec!["--vmm-users", "2000000000-2102000000"], "Kata"),
             (vec!["--supervisor-uid", "550"], "includes 550"),
             (vec!["--supervisor-gid", "600"], "includes 600"),
         ] {

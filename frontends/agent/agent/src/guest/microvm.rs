@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use nova_images::{BaseImage, ImageSpec, Machine};
-use nova_launcher::{Jail, Launch, Role};
+use nova_launcher::{Jail, Launch, QEMU_SANDBOX, Role};
 use nova_proto::guest::HostLink;
 use tokio::sync::{Mutex, OnceCell};
 
@@ -32,10 +32,6 @@ use crate::children::ManagedProcess;
 const DEVICE_GUEST_CID: u32 = 3;
 /// The kernel's vhost vsock device. Restricted to root because it can reach every guest.
 const VHOST_VSOCK: &str = "/dev/vhost-vsock";
-/// QEMU's own seccomp filter. Unlike the jail's, it is installed after `exec`, and can deny that too.
-const QEMU_SANDBOX: &str = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny";
-/// The directories of QEMU's modules and firmware, below its installation prefix.
-const QEMU_DIRS: [&str; 5] = ["lib", "share/qemu", "share/qemu-firmware", "share/seabios", "share/qboot"];
 /// A lower bound on the memory that the guest kernel reserves.
 const KERNEL_MIB: u64 = 48;
 /// The `microvm` machine has 24 virtio-mmio slots, but a guest hangs at boot if all are used (QEMU 7.2).
@@ -206,12 +202,8 @@ impl Microvm {
             jail.device("/dev/kvm");
         }
 
-        if let Ok(program) = self.options.qemu.canonicalize()
-            && let Some(prefix) = program.ancestors().nth(2)
-        {
-            for dir in QEMU_DIRS {
-                jail.system(prefix.join(dir));
-            }
+        if let Ok(program) = self.options.qemu.canonicalize() {
+            jail.qemu(&program);
         }
 
         jail

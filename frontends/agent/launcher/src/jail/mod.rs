@@ -35,6 +35,11 @@ const LIBRARY_PATHS: [&str; 7] =
 /// The files of a wrapper script, which may run any installed program.
 const SCRIPT_PATHS: [&str; 2] = ["/bin", "/usr"];
 const DEVICES: [&str; 3] = ["/dev/null", "/dev/random", "/dev/urandom"];
+/// QEMU's own seccomp filter. Unlike the jail's, it is installed after `exec`, and can deny that too.
+pub const QEMU_SANDBOX: &str = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny";
+/// The directories of QEMU's modules and firmware, below its installation prefix.
+const QEMU_DIRS: [&str; 6] =
+    ["lib", "share/qemu", "share/qemu-firmware", "share/seabios", "share/qboot", "share/kata-qemu"];
 /// The only variables that a jailed program inherits.
 pub(super) const VARIABLES: [&str; 2] = ["RUST_LOG", "RUST_BACKTRACE"];
 
@@ -94,6 +99,24 @@ impl Jail {
         self.paths.insert(path.into(), Access::System);
     }
 
+    /// Adds the modules and the firmware of the QEMU at `program`, a canonical path.
+    pub fn qemu(&mut self, program: &Path) {
+        let Some(prefix) = program.ancestors().nth(2) else { return };
+        for dir in QEMU_DIRS {
+            self.system(prefix.join(dir));
+        }
+
+        // Under another prefix than /opt/kata, kata-deploy runs QEMU through a script beside it.
+        if is_script(program) {
+            self.system(prefix.join("bin"));
+        }
+    }
+
+    /// Adds an empty, writable directory in memory. Only the program's cgroup limits its size.
+    pub(super) fn scratch(&mut self, path: impl Into<PathBuf>) {
+        self.paths.insert(path.into(), Access::Scratch);
+    }
+
     /// Adds a device, if this host has it.
     pub fn device(&mut self, path: impl Into<PathBuf>) {
         self.paths.insert(path.into(), Access::Device);
@@ -115,9 +138,9 @@ impl Jail {
     }
 
     /// Moves this process into the jail of `program`, a canonical path. The process must have one thread, and be PID 1
-    /// of a new PID namespace.
+    /// of a new PID namespace unless it is a [`Role::KataVmm`].
     pub(super) fn enter(mut self, program: &Path) -> anyhow::Result<Entered> {
-        ensure!(getpid().as_raw() == 1, "the jail has no PID namespace");
+        ensure!(self.role == Role::KataVmm || getpid().as_raw() == 1, "the jail has no PID namespace");
         let account = self.account.or_else(|| self.role.default_user().map(Account::with_own_group));
 
         // A process group can be signalled across PID namespaces.

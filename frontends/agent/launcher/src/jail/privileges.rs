@@ -1,7 +1,7 @@
 //! The user, capabilities and system calls of a jailed program.
 
 use anyhow::Context;
-use landlock::{Ruleset, RulesetAttr, RulesetError, Scope};
+use landlock::{Ruleset, RulesetAttr, RulesetCreated, Scope};
 use nix::sys::resource::{Resource, setrlimit};
 use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
 use nova_profile::{filter_for_image_tool, filter_for_special_files, filter_for_vmm, filter_for_vsock_client};
@@ -58,7 +58,7 @@ pub(super) fn drop(role: Role, account: Option<Account>) -> anyhow::Result<()> {
 
 fn needed_capabilities(role: Role) -> CapabilitySet {
     match role {
-        Role::Vmm | Role::VsockBackend | Role::Monitor | Role::VsockMonitor => CapabilitySet::empty(),
+        Role::Vmm | Role::KataVmm | Role::VsockBackend | Role::Monitor | Role::VsockMonitor => CapabilitySet::empty(),
         // The image store is private to the agent's user.
         Role::ImageTool => CapabilitySet::DAC_OVERRIDE,
         // The guest chooses the owners and modes of its files.
@@ -111,6 +111,11 @@ fn restrict_syscalls(role: Role) -> anyhow::Result<()> {
             install_filter(filter_for_special_files)?;
             install_filter(filter_for_vmm)
         }
+        Role::KataVmm => {
+            // It sees the node's processes, among which an ordinary pod can choose the same user.
+            restrict_scope(Scope::Signal)?;
+            restrict_syscalls(Role::Vmm)
+        }
         Role::VsockMonitor => {
             install_filter(filter_for_special_files)?;
             install_filter(filter_for_vsock_client)
@@ -120,13 +125,14 @@ fn restrict_syscalls(role: Role) -> anyhow::Result<()> {
             install_filter(filter_for_vmm)
         }
         Role::RepositoryTool => install_filter(filter_for_vmm),
-        Role::Supervisor => deny_abstract_sockets().context("failed to apply the Landlock rules"),
+        // Abstract sockets, such as an X server's, belong to the network namespace, which it shares with the host.
+        Role::Supervisor => restrict_scope(Scope::AbstractUnixSocket),
     }
 }
 
-/// Abstract sockets, such as an X server's, belong to the network namespace, which a supervisor shares with the host.
-/// Does nothing before Linux 6.12.
-fn deny_abstract_sockets() -> Result<(), RulesetError> {
-    Ruleset::default().scope(Scope::AbstractUnixSocket)?.create()?.restrict_self()?;
+/// Limits `scope` to this process and its descendants. Does nothing before Linux 6.12.
+fn restrict_scope(scope: Scope) -> anyhow::Result<()> {
+    let restricted = Ruleset::default().scope(scope).and_then(Ruleset::create).and_then(RulesetCreated::restrict_self);
+    restricted.context("failed to apply the Landlock rules")?;
     Ok(())
 }

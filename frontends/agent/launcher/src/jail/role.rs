@@ -16,6 +16,8 @@ const SUPERVISOR_USER: u32 = 2_101_000_001;
 pub enum Role {
     /// QEMU.
     Vmm,
+    /// The QEMU of a Kata pod. It stays in the PID namespace of Kata's shim.
+    KataVmm,
     /// `vhost-device-vsock`. It has no handler for SIGTERM, which PID 1 would ignore, so the launcher stays as its init.
     VsockBackend,
     /// The monitor of a console on a Unix socket.

@@ -37,6 +37,7 @@ pub(super) enum Access {
     Read,
     Write,
     WriteWithSymlinks,
+    Scratch,
     Hidden,
 }
 
@@ -49,7 +50,7 @@ impl Access {
             Self::Device => MOUNT_ATTR_RDONLY | MOUNT_ATTR_NOSUID | MOUNT_ATTR_NOEXEC,
             Self::Read | Self::Hidden => data | MOUNT_ATTR_RDONLY,
             Self::Write => data | MOUNT_ATTR_NOSYMFOLLOW,
-            Self::WriteWithSymlinks => data,
+            Self::WriteWithSymlinks | Self::Scratch => data,
         }
     }
 }
@@ -79,8 +80,11 @@ pub(super) fn replace(
         mount_tree(&tree, path).with_context(|| format!("failed to mount {} in the jail", path.display()))?;
     }
     for (path, access) in paths {
-        if *access == Access::Hidden {
-            cover(path).with_context(|| format!("failed to hide {} in the jail", path.display()))?;
+        let shown = path.display();
+        match access {
+            Access::Scratch => mount_scratch(path).with_context(|| format!("failed to create {shown} in the jail"))?,
+            Access::Hidden => cover(path).with_context(|| format!("failed to hide {shown} in the jail"))?,
+            _ => {}
         }
     }
     for (index, (path, contents)) in files.iter().enumerate() {
@@ -95,7 +99,7 @@ pub(super) fn replace(
 /// Returns a detached mount of `path`, or `None` if there is nothing to mount.
 fn open(path: &Path, access: Access, role: Role) -> anyhow::Result<Option<OwnedFd>> {
     let tree = match access {
-        Access::Hidden => return Ok(None),
+        Access::Scratch | Access::Hidden => return Ok(None),
         Access::System | Access::Device if !path.exists() => return Ok(None),
         Access::System | Access::Device => clone_tree(CWD, &path.canonicalize()?)?,
         _ if role.needs_real_paths() => clone_real_path(path)?,
@@ -112,6 +116,11 @@ fn clone_real_path(path: &Path) -> io::Result<OwnedFd> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let source = openat2(CWD, path, flags, rustix::fs::Mode::empty(), ResolveFlags::NO_SYMLINKS)?;
     clone_tree(source, Path::new(""))
+}
+
+fn mount_scratch(target: &Path) -> io::Result<()> {
+    fs::create_dir_all(target)?;
+    Ok(mount(Some("scratch"), target, Some("tmpfs"), DATA_ONLY, Some("mode=1777,size=0"))?)
 }
 
 /// Mounts a new read-only file at `target`.

@@ -3,7 +3,8 @@
 //! containerd's settings name only files in [`HANDLER_DIR`], so Kata can come and change without a restart of containerd.
 
 use std::collections::BTreeMap;
-use std::os::unix::fs::symlink;
+use std::fs::Permissions;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
@@ -20,6 +21,8 @@ pub(crate) const HANDLER_DIR: &str = "/var/lib/nova/kata";
 const SHIM: &str = "containerd-shim-kata-v2";
 /// Name of Kata's configuration, merged with its drop-ins and ours. A single file can be replaced atomically.
 const CONFIG: &str = "configuration.toml";
+/// Name of the script that runs QEMU in its jail. `deploy/kata` has the same for the package.
+const QEMU_SCRIPT: &str = "qemu.sh";
 const DROP_IN: &str = include_str!("../../../../../deploy/kata/10-nova.toml");
 /// Path of runtime-rs below the prefix.
 const KATA_SHIM: &str = "runtime-rs/bin/containerd-shim-kata-v2";
@@ -74,12 +77,22 @@ struct HypervisorSettings {
     path: String,
     kernel: String,
     image: String,
+    firmware: String,
     initrd: String,
     virtio_fs_daemon: String,
     virtio_fs_extra_args: Vec<String>,
     shared_fs: String,
     guest_hook_path: String,
     rootless: bool,
+    cold_plug_vfio: String,
+    extra_monitor_socket: String,
+    factory: FactorySettings,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct FactorySettings {
+    enable_template: bool,
 }
 
 #[derive(Default, Deserialize)]
@@ -148,9 +161,13 @@ impl Installation {
         let mut virtiofsd_args: Vec<&str> = qemu.own_virtiofsd_args().collect();
         virtiofsd_args.extend(VIRTIOFSD_ARGS);
 
+        let script = dir.join(QEMU_SCRIPT);
+        write_qemu_script(&script, &release.join("nova-agent"), Path::new(&qemu.path))?;
+        let script = script.display().to_string();
+
         let drop_in = drop_in(&config)?;
         let derived = toml! {
-            hypervisor = { qemu = { guest_hook_path = (hook_path), virtio_fs_extra_args = (virtiofsd_args) } }
+            hypervisor = { qemu = { path = (script), guest_hook_path = (hook_path), virtio_fs_extra_args = (virtiofsd_args) } }
             runtime = { sandbox_bind_mounts = (bind_mounts) }
         };
         merge(&mut config, drop_in);
@@ -191,14 +208,30 @@ impl HypervisorSettings {
         ensure!(self.shared_fs == "virtio-fs", "shared_fs is {:?}, not \"virtio-fs\"; {REMEDY}", self.shared_fs);
         ensure!(!self.rootless, "rootless = true gives nova's hooks another path in each guest; {REMEDY}");
 
+        for (key, is_set) in [
+            ("cold_plug_vfio", !matches!(self.cold_plug_vfio.as_str(), "" | "no-port")),
+            ("extra_monitor_socket", !self.extra_monitor_socket.is_empty()),
+            ("enable_template", self.factory.enable_template),
+        ] {
+            ensure!(!is_set, "{key} does not work in the jail of QEMU; {REMEDY}");
+        }
+
         for arg in self.own_virtiofsd_args() {
             let is_confinement = VIRTIOFSD_CONFINEMENT.iter().any(|name| arg.contains(name));
             ensure!(!is_confinement, "{arg} in virtio_fs_extra_args changes how virtiofsd is confined; {REMEDY}");
         }
 
+        ensure!(!self.path.is_empty(), "path does not name QEMU; {REMEDY}");
+        let qemu_files = [&self.path, &self.kernel, &self.image, &self.initrd, &self.firmware];
+
         // kata-deploy unpacks one component at a time.
-        for file in [&self.path, &self.kernel, &self.image, &self.initrd, &self.virtio_fs_daemon] {
-            ensure!(file.is_empty() || Path::new(file).exists(), "{file} does not exist; complete Kata's installation");
+        for file in qemu_files.into_iter().chain([&self.virtio_fs_daemon]).filter(|file| !file.is_empty()) {
+            ensure!(Path::new(file).exists(), "{file} does not exist; complete Kata's installation");
+        }
+
+        for file in qemu_files.into_iter().filter(|file| !file.is_empty()) {
+            let is_readable = std::fs::metadata(file)?.permissions().mode() & 0o004 != 0;
+            ensure!(is_readable, "QEMU runs without root, and cannot read {file}; run chmod o+r on it");
         }
         Ok(())
     }
@@ -207,6 +240,19 @@ impl HypervisorSettings {
     fn own_virtiofsd_args(&self) -> impl Iterator<Item = &str> {
         self.virtio_fs_extra_args.iter().map(String::as_str).filter(|arg| !VIRTIOFSD_ARGS.contains(arg))
     }
+}
+
+fn write_qemu_script(path: &Path, agent: &Path, qemu: &Path) -> anyhow::Result<()> {
+    let text = format!("#!/bin/sh\nexec {} jail-qemu \"/proc/$PPID/exe\" {} -- \"$@\"\n", quote(agent), quote(qemu));
+    fs::write(path, Some(&text))?;
+
+    std::fs::set_permissions(path, Permissions::from_mode(0o755))
+        .with_context(|| format!("failed to make {} executable", path.display()))
+}
+
+/// Quotes a path for the shell.
+fn quote(path: &Path) -> String {
+    format!("'{}'", path.to_string_lossy().replace('\'', r"'\''"))
 }
 
 /// Returns nova's settings, without the [`MINIMUMS`] that `site` exceeds.
@@ -246,11 +292,13 @@ fn read_table(path: &Path) -> anyhow::Result<Table> {
 #[cfg(test)]
 mod tests {
     use nova_testkit::kata::write_shim;
+    use nova_testkit::programs::write_script;
     use tempfile::TempDir;
 
     use super::*;
 
-    const SITE_CONFIG: &str = "[hypervisor.qemu]\nshared_fs = 'virtio-fs'\nenable_annotations = ['kernel_params']\n\
+    const SITE_CONFIG: &str = "[hypervisor.qemu]\npath = '/bin/sh'\nshared_fs = 'virtio-fs'\n\
+                               enable_annotations = ['kernel_params']\n\
                                [runtime]\ninternetworking_model = 'tcfilter'\nhypervisor_name = 'qemu'";
 
     /// A directory with kata-deploy's layout, and the handler's directory.
@@ -348,6 +396,21 @@ mod tests {
     }
 
     #[test]
+    fn runs_qemu_through_jail() {
+        let host = Host::new();
+        host.install();
+        host.write("it's a release/nova-agent", "");
+        write_script(&host.path("it's a release/nova-agent"), "#!/bin/sh\nprintf '%s|' \"$@\"");
+
+        let config = host.configure(host.path("it's a release").to_str().unwrap());
+        let script = config["hypervisor"]["qemu"]["path"].as_str().unwrap();
+        let output = std::process::Command::new("sh").args([script, "-append", "a b"]).output().unwrap();
+
+        let expected = format!("jail-qemu|/proc/{}/exe|/bin/sh|--|-append|a b|", std::process::id());
+        assert_eq!(String::from_utf8_lossy(&output.stdout), expected);
+    }
+
+    #[test]
     fn narrows_virtiofsd() {
         let host = Host::new();
         host.install();
@@ -383,6 +446,9 @@ mod tests {
             ("hypervisor.qemu.shared_fs = 'none'", "shared_fs is \"none\""),
             ("hypervisor.qemu.rootless = true", "rootless"),
             ("hypervisor.qemu.virtio_fs_extra_args = ['-o', 'sandbox=none']", "sandbox=none in"),
+            ("hypervisor.qemu.cold_plug_vfio = 'root-port'", "cold_plug_vfio does not work"),
+            ("hypervisor.qemu.factory.enable_template = true", "enable_template does not work"),
+            ("hypervisor.qemu.kernel = '/proc/self/environ'", "cannot read /proc/self/environ"),
             ("hypervisor.qemu.image = '/missing.img'", "/missing.img"),
             ("[hypervisor", "site.toml is not valid"),
         ] {

@@ -96,8 +96,12 @@ messages! {
         12: uint32 => pid: u32,
     }
     LinuxContainer {
+        2: message, repeated => devices: Vec<LinuxDevice>,
         3: message, required => resources: LinuxResources,
         7: message, optional => seccomp_profile: Option<SecurityProfile>,
+    }
+    LinuxDevice {
+        1: string => path: String,
     }
     LinuxResources {
         7: message, repeated => devices: Vec<LinuxDeviceCgroup>,

@@ -21,6 +21,8 @@ pub(super) enum ContainerError {
     Privileged,
     #[error("mount {0} could replace {NOVA_DIR}: use another mountPath")]
     ReservedPath(String),
+    #[error("the jail of Kata's QEMU cannot reach the VFIO device {0}: remove it, or use another RuntimeClass")]
+    Vfio(String),
 }
 
 /// Refuses a container that could leave the sandbox or replace nova's programs.
@@ -36,6 +38,14 @@ pub(super) fn admit(container: &Container) -> Result<(), ContainerError> {
         return Err(ContainerError::ReservedPath(mount.destination.clone()));
     }
     Ok(())
+}
+
+/// Refuses a device that Kata would fail to hot-plug, with an error that does not name the cause.
+pub(super) fn check_kata_devices(container: &Container) -> Result<(), ContainerError> {
+    match container.linux.devices.iter().find(|device| device.path.starts_with("/dev/vfio/")) {
+        Some(device) => Err(ContainerError::Vfio(device.path.clone())),
+        None => Ok(()),
+    }
 }
 
 /// Builds the adjustment. `export_dir` is the pod's directory on the host that becomes `/.nova`.
@@ -80,6 +90,7 @@ fn trust_variables(container: &Container, export_dir: &Path) -> impl Iterator<It
 
 #[cfg(test)]
 mod tests {
+    use super::super::api::LinuxDevice;
     use super::*;
 
     const IP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 5));
@@ -102,6 +113,16 @@ mod tests {
         assert_eq!(admit(&with_mounts("ro", "/data")), Ok(()));
         assert_eq!(admit(&with_mounts("rw", "/data")), Err(ContainerError::Privileged));
         assert_eq!(admit(&Container::default()), Err(ContainerError::Privileged));
+    }
+
+    #[test]
+    fn refuses_vfio_under_kata() {
+        let mut container = Container::default();
+        container.linux.devices.push(LinuxDevice { path: "/dev/block-volume".into() });
+        assert_eq!(check_kata_devices(&container), Ok(()));
+
+        container.linux.devices.push(LinuxDevice { path: "/dev/vfio/7".into() });
+        assert_eq!(check_kata_devices(&container), Err(ContainerError::Vfio("/dev/vfio/7".into())));
     }
 
     #[test]

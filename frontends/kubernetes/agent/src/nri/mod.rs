@@ -301,6 +301,9 @@ impl Plugin {
         let sandbox = self.admit(pod)?;
         let container = Message::decode(&**container)?;
         container::admit(&container)?;
+        if pod.runtime_handler != RUNC_CLASS {
+            container::check_kata_devices(&container)?;
+        }
 
         let ip = sandbox.ip;
         self.publish(&pod.uid, sandbox);
