@@ -108,6 +108,28 @@ pub fn filter_for_special_files(arch: Arch) -> Vec<u8> {
     skip_syscalls(arch, &["symlink", "symlinkat", "link", "linkat", "mknod", "mknodat", "mkdir", "mkdirat"], EPERM)
 }
 
+/// Returns a further filter for Kata's QEMU, which has no PID namespace and holds its guest's vhost-vsock device.
+///
+/// `VHOST_VSOCK_SET_GUEST_CID` returns 0 without effect. Kata has already set the CID, and QEMU could otherwise take
+/// that of a VM that has just exited, and receive its connections. `prlimit64` fails for another process, which it
+/// could kill with `RLIMIT_CPU`.
+pub fn filter_for_kata_vmm(arch: Arch) -> Vec<u8> {
+    const VHOST_VSOCK_SET_GUEST_CID: u32 = 0x4008_af60;
+
+    let mut program = prologue(arch, RET_KILL_PROCESS);
+    for (name, register, test, errno) in [
+        ("ioctl", 1, jump(BPF_JEQ, VHOST_VSOCK_SET_GUEST_CID, 0, 1), 0),
+        ("prlimit64", 0, jump(BPF_JSET, u32::MAX, 0, 1), EPERM),
+    ] {
+        let Some(number) = arch.syscall_number(name) else { continue };
+        let skip = ret(RET_ERRNO | u32::from(errno));
+        program.extend([jump(BPF_JEQ, number, 0, 4), load(low_offset(register)), test, skip, ret(RET_ALLOW)]);
+    }
+
+    program.push(ret(RET_ALLOW));
+    program.into_iter().flat_map(Instruction::to_bytes).collect()
+}
+
 /// Returns a filter under which a process takes itself for root.
 ///
 /// unsquashfs restores owners only as UID 0, whatever its capabilities. mksquashfs 4.5 ignores `-root-uid` for tar input,

@@ -43,8 +43,8 @@ pub use change::{Change, ChangeKind, Role, compare};
 pub use decide::{SyscallDecision, could_allow, decide_while_recording};
 pub use error::ProfileError;
 pub use filter::{
-    filter_for_brokered_file_server, filter_for_file_server, filter_for_image_tool, filter_for_special_files,
-    filter_for_vmm, filter_for_vsock_client, plan_for_recording,
+    filter_for_brokered_file_server, filter_for_file_server, filter_for_image_tool, filter_for_kata_vmm,
+    filter_for_special_files, filter_for_vmm, filter_for_vsock_client, plan_for_recording,
 };
 pub use formats::{ImportedSeccomp, export_kubernetes, export_oci, export_spo, import};
 pub use printable::is_printable_char;

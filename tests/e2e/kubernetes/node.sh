@@ -28,6 +28,9 @@ mount_cgroups() {
 install_kata() {
   mkdir -p "$disk"/kata/{upper,work}
   mount -t overlay -o "lowerdir=$KATA,upperdir=$disk/kata/upper,workdir=$disk/kata/work" overlay /opt/kata
+
+  # QEMU's jail copies this option. Huge pages save most of the guests' exits, each of which is slow under emulation.
+  mount -t tmpfs -o huge=always tmpfs /dev/shm
 }
 
 # Starts node 1 or 2 of a two-node cluster.

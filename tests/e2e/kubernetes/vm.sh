@@ -86,9 +86,6 @@ start_node() {
   # runc would use this directory of the login session, which the node does not have.
   unset XDG_RUNTIME_DIR
 
-  # Huge pages save most of the guests' exits, each of which is slow under emulation.
-  echo force >/sys/kernel/mm/transparent_hugepage/shmem_enabled
-
   for cgroup in "" "$CGROUP"; do
     echo +cpu +cpuset +hugetlb +memory +pids >"/sys/fs/cgroup/$cgroup/cgroup.subtree_control"
     mkdir -p "/sys/fs/cgroup/$CGROUP/node-1"

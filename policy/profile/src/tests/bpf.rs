@@ -134,6 +134,23 @@ fn vmm_filter_denies_af_vsock() {
 }
 
 #[test]
+fn vmm_filter_keeps_kata_cid() {
+    for arch in Arch::ALL {
+        let action = |name, [first, second]: [u64; 2]| {
+            let number = arch.syscall_number(name).unwrap();
+            run(&crate::filter_for_kata_vmm(arch), arch.audit_arch(), number, &[first, second, 0, 0, 0, 0])
+        };
+
+        for high in [0, 1 << 32] {
+            assert_eq!(action("ioctl", [17, high | 0x4008_af60]), 0x0005_0000, "skipped");
+            assert_eq!(action("prlimit64", [high | 99, 0]), 0x0005_0001, "EPERM");
+        }
+        assert_eq!(action("ioctl", [17, 0x4004_af61]), 0x7fff_0000, "QEMU must be able to start the device");
+        assert_eq!(action("prlimit64", [0, 7]), 0x7fff_0000, "QEMU raises its own limits");
+    }
+}
+
+#[test]
 fn compares_boundary_values() {
     let values = [0, 1, u64::from(u32::MAX), 1 << 32, (1 << 32) + 1, 5 << 32, u64::MAX];
     for op in OPERATORS {

@@ -34,6 +34,8 @@ const LIBRARY_PATHS: [&str; 7] =
     ["/lib", "/lib64", "/usr/lib", "/usr/lib64", "/usr/local/lib", "/usr/local/lib64", "/etc/ld.so.cache"];
 /// The files of a wrapper script, which may run any installed program.
 const SCRIPT_PATHS: [&str; 2] = ["/bin", "/usr"];
+/// The files of kata-deploy's wrapper, which needs only a shell. Some nodes keep their state in `/usr/local`.
+const SHELL_PATHS: [&str; 2] = ["/bin", "/usr/bin"];
 const DEVICES: [&str; 3] = ["/dev/null", "/dev/random", "/dev/urandom"];
 /// QEMU's own seccomp filter. Unlike the jail's, it is installed after `exec`, and can deny that too.
 pub const QEMU_SANDBOX: &str = "on,obsolete=deny,elevateprivileges=deny,spawn=deny,resourcecontrol=deny";
@@ -169,7 +171,8 @@ impl Jail {
         }
 
         if is_script(program) {
-            for path in SCRIPT_PATHS {
+            let paths = if self.role == Role::KataVmm { SHELL_PATHS } else { SCRIPT_PATHS };
+            for path in paths {
                 self.system(path);
             }
         }

@@ -4,7 +4,9 @@ use anyhow::Context;
 use landlock::{Ruleset, RulesetAttr, RulesetCreated, Scope};
 use nix::sys::resource::{Resource, setrlimit};
 use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
-use nova_profile::{filter_for_image_tool, filter_for_special_files, filter_for_vmm, filter_for_vsock_client};
+use nova_profile::{
+    filter_for_image_tool, filter_for_kata_vmm, filter_for_special_files, filter_for_vmm, filter_for_vsock_client,
+};
 use rustix::io::Errno;
 use rustix::thread::{
     CapabilitiesSecureBits, CapabilitySet, CapabilitySets, capabilities, configure_capability_in_ambient_set,
@@ -114,6 +116,7 @@ fn restrict_syscalls(role: Role) -> anyhow::Result<()> {
         Role::KataVmm => {
             // It sees the node's processes, among which an ordinary pod can choose the same user.
             restrict_scope(Scope::Signal)?;
+            install_filter(filter_for_kata_vmm)?;
             restrict_syscalls(Role::Vmm)
         }
         Role::VsockMonitor => {

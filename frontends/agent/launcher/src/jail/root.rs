@@ -72,6 +72,12 @@ pub(super) fn replace(
         }
     }
 
+    let mut scratch_dirs = Vec::new();
+    for (path, _) in paths.iter().filter(|(_, access)| **access == Access::Scratch) {
+        let mounts = fs::read("/proc/self/mounts").context("failed to list the host's mounts")?;
+        scratch_dirs.push((path, scratch_options(&String::from_utf8_lossy(&mounts), path)));
+    }
+
     // Any user may traverse the directories that lead to the mount points, whatever their modes on the host.
     let inherited_umask = umask(Mode::from_bits_truncate(0o022));
     enter_empty_root(role.needs_procfs())?;
@@ -79,12 +85,12 @@ pub(super) fn replace(
     for (path, tree) in trees {
         mount_tree(&tree, path).with_context(|| format!("failed to mount {} in the jail", path.display()))?;
     }
+    for (path, options) in scratch_dirs {
+        mount_scratch(path, &options).with_context(|| format!("failed to create {} in the jail", path.display()))?;
+    }
     for (path, access) in paths {
-        let shown = path.display();
-        match access {
-            Access::Scratch => mount_scratch(path).with_context(|| format!("failed to create {shown} in the jail"))?,
-            Access::Hidden => cover(path).with_context(|| format!("failed to hide {shown} in the jail"))?,
-            _ => {}
+        if *access == Access::Hidden {
+            cover(path).with_context(|| format!("failed to hide {} in the jail", path.display()))?;
         }
     }
     for (index, (path, contents)) in files.iter().enumerate() {
@@ -118,9 +124,21 @@ fn clone_real_path(path: &Path) -> io::Result<OwnedFd> {
     clone_tree(source, Path::new(""))
 }
 
-fn mount_scratch(target: &Path) -> io::Result<()> {
+/// Returns the options of a tmpfs without a size limit. It uses huge pages if the host's tmpfs at `path` does, which is
+/// how a site gives them to its VMs.
+fn scratch_options(mounts: &str, path: &Path) -> String {
+    let prefix = format!(" {} tmpfs ", path.display());
+    let host_options = mounts.lines().rev().find_map(|line| line.split_once(&prefix)).unwrap_or_default().1;
+
+    match host_options.split([',', ' ']).find(|option| option.starts_with("huge=")) {
+        Some(huge) => format!("mode=1777,size=0,{huge}"),
+        None => "mode=1777,size=0".to_owned(),
+    }
+}
+
+fn mount_scratch(target: &Path, options: &str) -> io::Result<()> {
     fs::create_dir_all(target)?;
-    Ok(mount(Some("scratch"), target, Some("tmpfs"), DATA_ONLY, Some("mode=1777,size=0"))?)
+    Ok(mount(Some("scratch"), target, Some("tmpfs"), DATA_ONLY, Some(options))?)
 }
 
 /// Mounts a new read-only file at `target`.
@@ -174,4 +192,18 @@ fn mount_tree(tree: &OwnedFd, target: &Path) -> io::Result<()> {
         File::create(target)?;
     }
     attach(tree, target)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn scratch_keeps_huge_pages() {
+        let mounts = "shm /dev/shm tmpfs rw,size=64k 0 0\nrun /run tmpfs rw,huge=advise 0 0\n";
+        assert_eq!(scratch_options(mounts, Path::new("/dev/shm")), "mode=1777,size=0");
+
+        let mounts = format!("{mounts}shm /dev/shm tmpfs rw,huge=always 0 0\n");
+        assert_eq!(scratch_options(&mounts, Path::new("/dev/shm")), "mode=1777,size=0,huge=always");
+    }
 }
