@@ -15,6 +15,8 @@ pub const GO_AGENT_URL: &str = include_str!("../fixtures/kata/agent-url-go.http"
 pub const RUST_AGENT_URL: &str = include_str!("../fixtures/kata/agent-url-rs.http");
 /// The mounts, hooks and seccomp profile that Kata received for a container. Node.js 24 aborted under that profile.
 pub const ADJUSTED_SPEC: &str = include_str!("../fixtures/kata/adjusted-spec.json");
+/// The options with which runtime-rs started QEMU, one on each line. `ID` stands for the sandbox.
+pub const QEMU_OPTIONS: &str = include_str!("../fixtures/kata/qemu-options.txt");
 
 /// Writes a program that responds to `--version` as runtime-rs does.
 pub fn write_shim(path: &Path, version: &str) {

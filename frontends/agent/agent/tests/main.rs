@@ -15,6 +15,7 @@ mod guests;
 mod images;
 mod instances;
 mod kata;
+mod kata_jail;
 mod keep;
 mod microvm;
 mod server;

@@ -32,7 +32,12 @@ check_pods() {
     prints 'order 42' from_partner /v1/orders/42
     if from_outside /v1/orders/42; then false; fi
 
-    [ "$(pgrep --count --full '^[^ ]*qemu-system.* -sandbox on,')" = 2 ]
+    # Each QEMU is jailed, under a user of its own.
+    local pids pid
+    pids=$(pgrep --full '^[^ ]*qemu-system.* -sandbox on,')
+    [ "$(ps -o uid= -p "$(echo $pids)" | sort -u | grep --count '^ *210[2-6]')" = 2 ]
+    for pid in $pids; do [ -e "/proc/$pid/root/dev/kvm" -a ! -e "/proc/$pid/root/etc" ]; done
+
     on_both 'vsock' endpoints
 }
 
