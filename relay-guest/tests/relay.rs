@@ -237,6 +237,22 @@ fn propagates_reset_as_reset() {
     }
 }
 
+/// The kernel reports a reset only once, here to the relay's write, and then ends the unread data with EOF.
+#[test]
+fn propagates_reset_seen_by_write() {
+    let (guest, mut host) = Guest::started(true);
+    let (mut app, mut supervisor) = guest.egress(&mut host);
+
+    app.set_write_timeout(Some(Duration::from_millis(300))).unwrap();
+    while app.write(&[7; 65_536]).is_ok() {}
+    reset_on_close(&app);
+    drop(app);
+
+    supervisor.write_all(&data_record(b"x")).unwrap();
+    let wire = read_to_end(&supervisor);
+    assert_eq!(&wire[wire.len() - RST.len()..], RST);
+}
+
 #[test]
 fn relays_large_bodies_full_duplex() {
     for framed in [false, true] {

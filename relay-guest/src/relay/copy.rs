@@ -4,7 +4,7 @@
 //! |---|---|
 //! | half-close | half-closed too (FIN record or `shutdown`); the reverse direction continues |
 //! | read error | reset (RST record or `SO_LINGER` 0), never closed cleanly |
-//! | write error | its input is discarded; data for it is still delivered in full, up to EOF |
+//! | write error | its input is discarded; data for it is still delivered in full, up to EOF or the app's reset |
 //!
 //! All connections share one read buffer, which is safe because the runtime is single-threaded and polls never nest.
 //! Only bytes that cannot be written immediately are copied, at most one buffer per direction, so an idle connection
@@ -88,6 +88,10 @@ async fn run(
     poll_fn(|cx| {
         let sent = up.poll(cx, app, link).map_err(|error| (Side::App, error))?;
         let received = down.poll(cx, link, app).map_err(|error| (Side::Link, error))?;
+
+        // The kernel reports a reset only once. If a write has taken it, the app's remaining data ends with EOF.
+        up.source_reset = down.sink_reset;
+
         let is_done = is_finished(up, down);
         if is_done || (sent.is_ready() && received.is_ready()) { Poll::Ready(Ok(())) } else { Poll::Pending }
     })
@@ -114,6 +118,10 @@ struct Pipe {
     sent: usize,
     unflushed: bool,
     source_eof: bool,
+    /// Whether the source's EOF stands for a reset.
+    source_reset: bool,
+    /// Whether a write has failed because of a reset. After a FIN, the error is `BrokenPipe` instead.
+    sink_reset: bool,
     /// Set after a write error. Further input is read and discarded.
     discarding: bool,
     done: bool,
@@ -138,6 +146,7 @@ impl Pipe {
                 Err(PipeError::Sink(error)) => {
                     tracing::debug!(%error, "write failed, discarding further input");
                     self.discarding = true;
+                    self.sink_reset |= error.kind() == io::ErrorKind::ConnectionReset;
                     self.pending = Vec::new();
                     self.sent = 0;
                     self.done = self.source_eof;
@@ -196,6 +205,9 @@ impl Pipe {
         result.map_err(PipeError::Source)?;
 
         let bytes = read.filled();
+        if bytes.is_empty() && self.source_reset {
+            return Err(PipeError::Source(io::ErrorKind::ConnectionReset.into()));
+        }
         if bytes.is_empty() {
             self.source_eof = true;
             return Ok(Poll::Ready(()));
