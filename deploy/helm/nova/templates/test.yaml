@@ -24,7 +24,7 @@ kind: Policy
 metadata: {{ $metadata }}
 spec:
   rules:
-    - {from: {workload: {{ $class }}}, to: {workload: {{ $class }}, port: 8080}, http: {methods: [GET], paths: [/allowed]}}
+    - {from: {workload: {{ $class }}}, to: {workload: {{ $class }}, port: 8080}, http: {methods: [GET], paths: [/allowed, /messages]}}
     # Never called. It gives the pods an interception CA.
     - {from: {workload: {{ $class }}}, to: {external: nova-test.example.com, port: 443}, tls: intercept, http: {methods: [GET], paths: [/]}}
 ---

@@ -1,6 +1,7 @@
 //! The containers of `helm test`, so that it needs no image besides nova's own.
 
 mod memory;
+mod messages;
 mod sys;
 mod vsock;
 
@@ -11,6 +12,7 @@ use anyhow::{Context, ensure};
 use clap::Subcommand;
 use http::{Request, StatusCode};
 use http_body_util::Empty;
+use hyper::body::Incoming;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep};
@@ -26,9 +28,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Subcommand)]
 pub(crate) enum Role {
-    /// Respond to every request with 200
+    /// Respond to every request with 200, and to /messages slowly
     Server { port: u16 },
-    /// Expect no network interface, 200 for /allowed and 403 for /denied
+    /// Expect no network interface, 200 for /allowed, 403 for /denied and intact /messages
     Client(Target),
     /// Expect no network interface
     Interfaces,
@@ -66,7 +68,10 @@ pub(crate) async fn run(role: Role) -> anyhow::Result<()> {
                 sleep(RETRY_INTERVAL).await;
             }
 
-            expect(&target, "/denied", StatusCode::FORBIDDEN).await.context("the policy is not enforced")
+            expect(&target, "/denied", StatusCode::FORBIDDEN).await.map(drop).context("the policy is not enforced")?;
+
+            let body = expect(&target, messages::PATH, StatusCode::OK).await?;
+            messages::receive(body).await.context("small messages to a slow reader were lost")
         }
         Role::Interfaces => check_interfaces(),
         Role::Vsock { exempt } => vsock::check(exempt),
@@ -110,17 +115,22 @@ fn check_interfaces() -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn expect(target: &Target, path: &str, expected: StatusCode) -> anyhow::Result<()> {
+async fn expect(target: &Target, path: &str, expected: StatusCode) -> anyhow::Result<Incoming> {
     let (stream, authority) = target.connect().await?;
     let request = Request::get(path).header("host", authority).body(Empty::new())?;
 
-    let status = web::send(stream, request).await?.status();
-    ensure!(status == expected, "GET {path} returned {status}");
-    Ok(())
+    let response = web::send(stream, request).await?;
+    ensure!(response.status() == expected, "GET {path} returned {}", response.status());
+    Ok(response.into_body())
 }
 
 async fn respond(mut stream: TcpStream) -> std::io::Result<()> {
     let mut lines = BufReader::new(&mut stream).lines();
+    let request_line = lines.next_line().await?.unwrap_or_default();
     while lines.next_line().await?.is_some_and(|line| !line.is_empty()) {}
+
+    if request_line.split(' ').nth(1) == Some(messages::PATH) {
+        return messages::send(stream).await;
+    }
     stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n").await
 }
