@@ -303,6 +303,18 @@ fn other_builds(selected: &[&Test], cargo_args: &[&str]) -> anyhow::Result<Stage
         stage.previous = previous::build()?;
     }
 
+    // Debug builds are too slow under nested emulation.
+    if has("kata") || has("node-vm") {
+        let packages: &[&str] = match (has("kata"), has("two-nodes")) {
+            (true, true) => &["--workspace", layout::WASM],
+            (true, false) => &["--workspace"],
+            (false, _) => &paths::WITHOUT_KUBERNETES,
+        };
+        report::build("building with --release", paths::cargo().args(["build", "--bins", "--release"]).args(packages))?;
+        stage.optimized = Some(paths::target_dir()?.join("release"));
+    }
+    let profile = if has("kata") { "release" } else { "dev" };
+
     let needs_images = has("two-nodes") || has("kata");
     if needs_images || has("package") || needs_installation {
         // With `--tests`, the features are those of the first build, so only the missing programs are compiled.
@@ -310,25 +322,16 @@ fn other_builds(selected: &[&Test], cargo_args: &[&str]) -> anyhow::Result<Stage
     }
 
     if needs_images {
-        images::pack("dev", "test", stage.images.insert(paths::work_dir("images")?))?;
+        images::pack(profile, "test", stage.images.insert(paths::work_dir("images")?))?;
     }
     if has("package") {
         dist::package("dev", &dist::Programs::AlreadyBuilt, stage.dist.insert(paths::work_dir("release")?))?;
     }
     if needs_installation {
-        stage.installation = Some(dist::unpacked("dev")?);
+        stage.installation = Some(dist::unpacked(profile)?);
     }
     if has("arm64") {
         stage.arm64_installation = Some(cross::installation()?);
-    }
-
-    if has("node-vm") {
-        // Debug builds are too slow under nested emulation.
-        report::build(
-            "building with --release",
-            paths::cargo().args(["build", "--bins", "--release"]).args(paths::WITHOUT_KUBERNETES),
-        )?;
-        stage.optimized = Some(paths::target_dir()?.join("release"));
     }
 
     Ok(stage)

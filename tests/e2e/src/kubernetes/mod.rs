@@ -19,7 +19,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use serde_json::Value;
@@ -41,6 +41,8 @@ pub const IMAGE: &str = "localhost/busybox:1";
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 /// Pause between the attempts of [`wait_until`], each of which usually starts kubectl.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// Interval at which a wait looks for failed Kata pods.
+const POD_CHECK_INTERVAL: Duration = Duration::from_secs(15);
 
 /// A running cluster, which is stopped on drop.
 pub struct Cluster {
@@ -61,8 +63,38 @@ struct Launcher {
 }
 
 /// Polls `probe` until it succeeds, for at most [`TIMEOUT`] on the slowest node's clock.
-pub fn wait_until<T>(description: &str, mut probe: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
-    wait_for(description, scaled(TIMEOUT), || probe().inspect_err(|_| std::thread::sleep(scaled(POLL_INTERVAL))))
+///
+/// # Errors
+/// Also fails as soon as a Kata pod has failed.
+pub fn wait_until<T>(description: &str, probe: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    wait_until_within(description, TIMEOUT, probe)
+}
+
+/// Like [`wait_until`], with another timeout.
+pub fn wait_until_within<T>(
+    description: &str,
+    timeout: Duration,
+    mut probe: impl FnMut() -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let mut last_check = Instant::now();
+
+    // The outer error means that the probe is retried.
+    wait_for(description, scaled(timeout), || {
+        let error = match probe() {
+            Ok(value) => return Ok(Ok(value)),
+            Err(error) => error,
+        };
+
+        if last_check.elapsed() >= POD_CHECK_INTERVAL {
+            last_check = Instant::now();
+            if let Some(failure) = kata::failed_pod() {
+                return Ok(Err(error.context(format!("{description}: {failure}"))));
+            }
+        }
+
+        std::thread::sleep(scaled(POLL_INTERVAL));
+        Err(error)
+    })?
 }
 
 impl Cluster {

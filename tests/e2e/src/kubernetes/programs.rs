@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use serde_json::Value;
 
-use super::{Cluster, output, scaled, wait_until};
+use super::{Cluster, POD_CHECK_INTERVAL, output, scaled, wait_until, wait_until_within};
 
 const WAIT_TIMEOUT: Duration = Duration::from_mins(5);
 const COMPONENT_FLAGS: [&str; 3] =
@@ -34,7 +34,13 @@ impl Cluster {
 
     /// Runs a kubectl command that waits, such as `wait` or `rollout status`, with a generous timeout.
     pub fn kubectl_wait(&self, args: &str) -> anyhow::Result<()> {
-        self.kubectl(&format!("{args} --timeout={}s", scaled(WAIT_TIMEOUT).as_secs())).map(drop)
+        let run = |timeout: Duration| self.kubectl(&format!("{args} --timeout={}s", timeout.as_secs())).map(drop);
+
+        if self.has_kata() && !args.starts_with("delete") {
+            // Short attempts let the wait notice a failed pod.
+            return wait_until_within(args, WAIT_TIMEOUT, || run(POD_CHECK_INTERVAL));
+        }
+        run(scaled(WAIT_TIMEOUT))
     }
 
     /// Runs `kubectl get` and returns the object or list.

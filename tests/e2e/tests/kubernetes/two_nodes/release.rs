@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
-use nova_e2e::kubernetes::{Cluster, IMAGE, NAMESPACE, NODES, scaled, scripts_dir, wait_until};
+use anyhow::{Context, bail, ensure};
+use nova_e2e::kubernetes::{Cluster, IMAGE, NAMESPACE, NODES, scaled, scripts_dir, wait_until, wait_until_within};
 use nova_e2e::lab::artifacts::Artifacts;
 
 use super::sandboxes::HOST_SERVICE_VALUES;
@@ -23,6 +23,8 @@ const TEST_IMAGES: [(&str, &str); 8] = [
 ];
 /// Helm's default.
 const HELM_TIMEOUT: Duration = Duration::from_mins(5);
+/// The pods that Helm waits for, one after another.
+const TEST_PODS: u32 = 3;
 const IMAGES: [&str; 3] = ["nova-node", "nova-controller", "nova-uds-csi"];
 
 /// Prints everything on a node that an installation could change. Images and pod logs are the kubelet's to remove,
@@ -144,8 +146,25 @@ pub(super) fn run_helm_test(cluster: &Cluster) -> anyhow::Result<()> {
     let other = if cluster.has_kata() { "nova-runc" } else { "nova" };
     let options =
         format!("--filter '!name={other},!name={other}-memory' --timeout {}s", scaled(HELM_TIMEOUT).as_secs());
-    let command = format!("helm test nova --namespace {NAMESPACE} {options} 2>&1");
-    let output = cluster.on("control", &command)?;
+    let command = format!("helm test nova --namespace {NAMESPACE} {options}; echo helm has exited with $?");
+
+    // In the background, so that the wait can notice a failed pod.
+    cluster.on("control", "rm -f /var/log/helm-test")?;
+    cluster.start_program("helm-test", ["sh", "-c", &command])?;
+    let output = wait_until_within("helm test has ended", HELM_TIMEOUT * TEST_PODS, || {
+        let output = cluster.log("helm-test");
+        ensure!(output.contains("helm has exited"), "{output}");
+        Ok(output)
+    });
+
+    if !output.as_ref().is_ok_and(|output| output.ends_with("exited with 0\n")) {
+        let cleanup =
+            "pkill --exact helm; kubectl events -n nova-test --types=Warning; kubectl delete namespace nova-test";
+        let events = cluster.on("control", &format!("set +e; {cleanup}"))?;
+        bail!("{}\n{events}", output?);
+    }
+
+    let output = output?;
     ensure!(output.contains("Succeeded"), "the chart ran no test: {output}");
     ensure!(output.contains("the pod has survived"), "Helm does not show the logs, which hold the warnings: {output}");
     Ok(())

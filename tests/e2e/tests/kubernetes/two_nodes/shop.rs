@@ -61,7 +61,10 @@ pub(super) fn deploy(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.apply(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": SHOP}}))?;
     let data = json!({"shop.py": include_str!("apps/shop.py")});
     apply(&json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "shop"}, "data": data}).to_string())?;
-    apply(include_str!("apps/shop.yaml"))?;
+
+    // Only one node has Kata, and each VM takes minutes to boot there.
+    let replicas = format!("replicas: {}", cluster.class_nodes().len());
+    apply(&include_str!("apps/shop.yaml").replace("replicas: 2", &replicas))?;
 
     for name in ["redis", "api", "web"] {
         wait_rollout(cluster, SHOP, &format!("deployment/{name}"))?;

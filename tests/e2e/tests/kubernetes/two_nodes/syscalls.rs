@@ -25,13 +25,16 @@ pub(super) fn enforce_profiles(cluster: &Cluster) -> anyhow::Result<()> {
 fn run_cases(cluster: &Cluster) -> anyhow::Result<()> {
     let busybox = add_profile(cluster, CONFINED, "busybox", &[])?;
     let curl = add_profile(cluster, CONFINED, "curl", &["mkdir", "mkdirat"])?;
-    let pods =
-        with_class(cluster, include_str!("apps/syscalls.yaml")).replace("BUSYBOX", &busybox).replace("CURL", &curl);
+
+    // Under Kata, the pod `shadow` shows a known gap; see docs/reference/kubernetes/resources.md.
+    let pods = include_str!("apps/syscalls.yaml").split("---\n");
+    let pods: Vec<_> = pods.filter(|pod| !cluster.has_kata() || !pod.contains("{name: shadow}")).collect();
+    let pods = with_class(cluster, &pods.join("---\n")).replace("BUSYBOX", &busybox).replace("CURL", &curl);
+
     wait_until("the pods are admitted", || cluster.kubectl_input(&format!("apply -n {CONFINED} --filename=-"), &pods))?;
     containers_have_own_profiles(cluster)?;
     wait_for_event(cluster, "pair", "Denied exec of /usr/bin/curl")?;
     wait_for_event(cluster, "tagged", "not pinned by digest")?;
-    // Under Kata, this is a known gap; see docs/reference/kubernetes/resources.md.
     if !cluster.has_kata() {
         wait_for_event(cluster, "shadow", "is not nova's own")?;
     }
@@ -67,7 +70,7 @@ pub(super) fn add_profile(
         },
     }))?;
 
-    cluster.kubectl(&format!("wait -n {namespace} --for=condition=Ready syscallprofile/{name} --timeout=2m"))?;
+    cluster.kubectl_wait(&format!("wait -n {namespace} --for=condition=Ready syscallprofile/{name}"))?;
     Ok(image.trim().to_owned())
 }
 
