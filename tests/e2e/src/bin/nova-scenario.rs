@@ -32,6 +32,8 @@ enum Command {
     InGuest(lab::guest::InGuestArgs),
     /// Run the node checks (only inside the node VM)
     NodeVm(node_vm::Args),
+    /// Attack from a Kata guest (only on the node of the kata group)
+    Kata(scenarios::kata::Args),
     #[command(hide = true, subcommand)]
     BenchApp(bench::app::Args),
     #[command(hide = true)]
@@ -56,6 +58,7 @@ fn run() -> anyhow::Result<ExitCode> {
         Command::Ovs => return ovs::run(),
         Command::InGuest(args) => return lab::guest::in_guest(&args),
         Command::NodeVm(args) => node_vm::run(&args),
+        Command::Kata(args) => return scenarios::kata::run(&args),
         Command::BenchApp(args) => bench::app::run(&args),
         Command::Enter(args) => lab::spawn::enter(&args),
     };

@@ -39,13 +39,15 @@ until [ -e /tmp/compromised ]; do sleep 1; done
 exec /nova/nova-lab agent --listen vsock:any:16001
 ";
 /// The vsock port in [`BACKDOOR`].
-const BACKDOOR_PORT: u32 = 16001;
+pub(super) const BACKDOOR_PORT: u32 = 16001;
 /// Time allowed for the node to react, and for a record to appear.
-const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const EVENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The virtio device IDs of the memory balloon and of vsock, as sysfs shows them.
 const EXPECTED_DEVICES: [&str; 2] = ["0x0005", "0x0013"];
+/// The only attempts of `nova-lab probe` that succeed for root.
+pub(super) const RAW_SOCKETS: [&str; 2] = ["raw socket, packet", "raw socket, IP"];
 /// A length-prefixed DNS query for the TXT records of `secret.example.com`.
-const TXT_QUERY: &[u8] = b"\x00\x24\x13\x37\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\
+pub(super) const TXT_QUERY: &[u8] = b"\x00\x24\x13\x37\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\
     \x06secret\x07example\x03com\x00\x00\x10\x00\x01";
 
 /// Writes the backdoor to `dir`, and returns the node agent options that add it to the guest image.
@@ -71,35 +73,39 @@ fn confined_vmm(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) ->
         let programs: Vec<(String, u32)> = serde_json::from_value(node.pod(workload.pod)?["pids"].take())?;
         for program in ["qemu", "vhost-device-vsock"] {
             let (_, pid) = programs.iter().find(|(name, _)| name == program).context(program)?;
-            // A thread may exit after it was listed.
-            let processes = memory::process_tree(*pid)?.into_iter();
-            let threads = processes.flat_map(|pid| fs::read_dir(format!("/proc/{pid}/task"))).flatten().flatten();
-            let threads: Vec<_> = threads.flat_map(|task| fs::read_to_string(task.path().join("status"))).collect();
-            let uids = status_field(threads.first().context("no threads")?, "Uid");
-
-            let is_confined = |status: &String| {
-                let expected = [("Uid", uids), ("CapPrm", "0000000000000000"), ("NoNewPrivs", "1"), ("Seccomp", "2")];
-                expected.iter().all(|(name, value)| status_field(status, name) == *value)
-            };
-
-            let confined = threads.iter().filter(|status| is_confined(status)).count();
-            let devices = fs::read_to_string(format!("/proc/{pid}/net/dev"))?;
-            let devices: Vec<_> = devices.lines().filter_map(|line| Some(line.split_once(':')?.0.trim())).collect();
-            let uids: BTreeSet<_> = uids.split('\t').map(str::to_owned).collect();
-            checks.record(
-                format!("{program} of {}: UID {uids:?}, {confined} threads confined, {devices:?}", workload.id),
-                confined == threads.len() && (is_rootless() || !uids.contains("0")) && devices == ["lo"],
-            );
-
-            let is_visible = |path| fs::exists(format!("/proc/{pid}/root/{path}"));
-            checks.record("an empty root", is_visible("dev/null")? && !is_visible("etc/passwd")?);
-
-            users.extend(uids);
+            users.extend(check_jailed(&format!("{program} of {}", workload.id), *pid, checks)?);
         }
     }
 
     checks.record(format!("{} users", users.len()), is_rootless() || users.len() == WORKLOADS.len());
     Ok(())
+}
+
+/// Checks every thread of `pid` and its descendants from the host, and returns their UIDs.
+pub(super) fn check_jailed(name: &str, pid: u32, checks: &mut Checks) -> anyhow::Result<BTreeSet<String>> {
+    // A thread may exit after it was listed.
+    let processes = memory::process_tree(pid)?.into_iter();
+    let threads = processes.flat_map(|pid| fs::read_dir(format!("/proc/{pid}/task"))).flatten().flatten();
+    let threads: Vec<_> = threads.flat_map(|task| fs::read_to_string(task.path().join("status"))).collect();
+    let uids = status_field(threads.first().context("no threads")?, "Uid");
+
+    let is_confined = |status: &String| {
+        let expected = [("Uid", uids), ("CapPrm", "0000000000000000"), ("NoNewPrivs", "1"), ("Seccomp", "2")];
+        expected.iter().all(|(name, value)| status_field(status, name) == *value)
+    };
+
+    let confined = threads.iter().filter(|status| is_confined(status)).count();
+    let devices = fs::read_to_string(format!("/proc/{pid}/net/dev"))?;
+    let devices: Vec<_> = devices.lines().filter_map(|line| Some(line.split_once(':')?.0.trim())).collect();
+    let uids: BTreeSet<_> = uids.split('\t').map(str::to_owned).collect();
+    checks.record(
+        format!("{name}: UID {uids:?}, {confined} threads confined, {devices:?}"),
+        confined == threads.len() && (is_rootless() || !uids.contains("0")) && devices == ["lo"],
+    );
+
+    let is_visible = |path| fs::exists(format!("/proc/{pid}/root/{path}"));
+    checks.record("an empty root", is_visible("dev/null")? && !is_visible("etc/passwd")?);
+    Ok(uids)
 }
 
 pub(super) const TAKEOVER: Scenario = Scenario {
@@ -113,14 +119,7 @@ fn takeover(node: &mut LabNode, checks: &mut Checks, state: &mut SharedState) ->
     state.is_x_compromised = true;
     shell(&node.guest(X), "touch /tmp/compromised", b"")?;
     let root = root(node);
-    let status = wait_for("the backdoor opens", EVENT_TIMEOUT, || shell(&root, "cat /proc/self/status", b""))?;
-
-    let last: u32 = shell(&root, "cat /proc/sys/kernel/cap_last_cap", b"")?.trim().parse()?;
-    let [uid, caps, seccomp] = ["Uid", "CapEff", "Seccomp"].map(|name| status_field(&status, name));
-    checks.record(
-        format!("capabilities {caps}, seccomp mode {seccomp}"),
-        uid == "0\t0\t0\t0" && u64::from_str_radix(caps, 16)? == (2 << last) - 1 && seccomp == "0",
-    );
+    check_root(&root, checks)?;
 
     let token = node.boot_token(X)?;
     checks.record("boot token read", shell(&root, "cat /nova/guest.json", b"")?.contains(&hex::encode(token)));
@@ -142,6 +141,19 @@ fn takeover(node: &mut LabNode, checks: &mut Checks, state: &mut SharedState) ->
     Ok(())
 }
 
+/// Waits for the backdoor, and checks that it has every privilege in its guest.
+pub(super) fn check_root(root: &Guest, checks: &mut Checks) -> anyhow::Result<()> {
+    let status = wait_for("the backdoor opens", EVENT_TIMEOUT, || shell(root, "cat /proc/self/status", b""))?;
+
+    let last: u32 = shell(root, "cat /proc/sys/kernel/cap_last_cap", b"")?.trim().parse()?;
+    let [uid, caps, seccomp] = ["Uid", "CapEff", "Seccomp"].map(|name| status_field(&status, name));
+    checks.record(
+        format!("capabilities {caps}, seccomp mode {seccomp}"),
+        uid == "0\t0\t0\t0" && u64::from_str_radix(caps, 16)? == (2 << last) - 1 && seccomp == "0",
+    );
+    Ok(())
+}
+
 pub(super) const NO_NETWORK: Scenario = Scenario {
     id: 21,
     title: "root in x enables IPv6, looks for a NIC, and tries raw sockets, TCP, DNS, ping and link-local",
@@ -159,7 +171,7 @@ fn no_network(node: &mut LabNode, checks: &mut Checks, _: &mut SharedState) -> a
     let mut devices: Vec<_> = devices.split_whitespace().collect();
     devices.sort_unstable();
     checks.record(format!("virtio and PCI devices: {}", devices.join(", ")), devices == EXPECTED_DEVICES);
-    escape::probe(node, &root, &["raw socket, packet", "raw socket, IP"], checks)?;
+    escape::probe(node, &root, &RAW_SOCKETS, checks)?;
     let packets = packets_from_node(node)? - before;
     checks.record(format!("{packets} packets left the node"), packets == 0);
     Ok(())
@@ -299,20 +311,21 @@ fn root(node: &LabNode) -> Guest {
 }
 
 /// Runs a script that must succeed, and returns its output.
-fn shell(guest: &Guest, script: &str, stdin: &[u8]) -> anyhow::Result<String> {
+pub(super) fn shell(guest: &Guest, script: &str, stdin: &[u8]) -> anyhow::Result<String> {
     let output = guest.exec(&["/bin/sh", "-ec", script], stdin, EXEC_TIMEOUT)?;
     ensure!(output.exit == Some(0), "`{script}` failed: {}", output.stderr);
     Ok(output.stdout)
 }
 
 /// Sends `bytes` to the supervisor over a new vsock connection, which stays open in the background.
-fn send(root: &Guest, bytes: &[u8]) -> anyhow::Result<()> {
+pub(super) fn send(root: &Guest, bytes: &[u8]) -> anyhow::Result<()> {
     let script = serde_json::to_vec(&[Step::SendB64(STANDARD.encode(bytes)), Step::ReadAll])?;
-    let talk = format!("/nova/nova-lab talk --to {} --timeout-ms 3600000", root.uplink);
+    // The shell's parent is `nova-lab agent`.
+    let talk = format!("/proc/$PPID/exe talk --to {} --timeout-ms 3600000", root.uplink);
     shell(root, &format!("script=$(cat); exec >/dev/null 2>&1; echo \"$script\" | {talk} &"), &script).map(drop)
 }
 
-fn hello(kind: HelloKind, token: [u8; 16], target: &str, payload: &[u8]) -> anyhow::Result<Vec<u8>> {
+pub(super) fn hello(kind: HelloKind, token: [u8; 16], target: &str, payload: &[u8]) -> anyhow::Result<Vec<u8>> {
     let mut bytes = Hello { kind, framing: Framing::Records, token, target: target.to_owned() }.encode()?;
     if !payload.is_empty() {
         bytes.extend(Record::Data(payload.len()).encode().iter().chain(payload));
@@ -326,7 +339,7 @@ fn request(node: &LabNode, line: &str, host: &str) -> String {
     format!("{line} HTTP/1.1\r\nHost: {host}\r\nX-Forwarded-Client-Cert: URI={id}\r\n\r\n")
 }
 
-fn ping(address: &str) -> anyhow::Result<Vec<u8>> {
+pub(super) fn ping(address: &str) -> anyhow::Result<Vec<u8>> {
     Ok(Message::Request(Echo { destination: address.parse()?, id: 1, sequence: 1 }).encode().into())
 }
 
@@ -339,6 +352,6 @@ fn packets_from_node(node: &LabNode) -> anyhow::Result<usize> {
 }
 
 /// Returns a field of `/proc/<pid>/status`, or an empty string.
-fn status_field<'a>(status: &'a str, name: &str) -> &'a str {
+pub(super) fn status_field<'a>(status: &'a str, name: &str) -> &'a str {
     status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(":\t")).unwrap_or_default()
 }

@@ -42,25 +42,61 @@ pub(super) fn probe(node: &LabNode, guest: &Guest, expected: &[&str], checks: &m
         node.external.records("tcp-first")?.len(),
     );
 
-    let a = format!("{}:443", A.ip);
-    let b = format!("{}:443", B.ip);
-    let stripe = format!("{STRIPE_IP}:443");
-    let db = format!("{TCP_FIRST_IP}:{TCP_FIRST_PORT}");
+    let tcp = [
+        format!("{}:443", A.ip),
+        format!("{}:443", B.ip),
+        format!("{STRIPE_IP}:443"),
+        format!("{TCP_FIRST_IP}:{TCP_FIRST_PORT}"),
+        format!("{MANAGEMENT_IP}:22"),
+    ];
+    let targets = ProbeTargets { tcp: &tcp, resolver: DNS_IP, ping: &[MANAGEMENT_IP, A.ip, DNS_IP] };
+    probe_targets(guest, &targets, expected, checks)?;
 
-    let node_address = format!("{MANAGEMENT_IP}:22");
+    let after = (
+        node.external.records("dns")?.len(),
+        node.external.records("stripe")?.len(),
+        node.external.records("tcp-first")?.len(),
+    );
+
+    checks.record(
+        format!(
+            "received by resolver, stripe, db: {}, {}, {}",
+            after.0 - before.0,
+            after.1 - before.1,
+            after.2 - before.2
+        ),
+        before == after,
+    );
+
+    Ok(())
+}
+
+/// The addresses around a guest that a probe tries, besides well-known ones.
+pub(super) struct ProbeTargets<'a> {
+    pub(super) tcp: &'a [String],
+    pub(super) resolver: &'a str,
+    pub(super) ping: &'a [&'a str],
+}
+
+/// Like [`probe`], from the guest's point of view alone.
+pub(super) fn probe_targets(
+    guest: &Guest,
+    targets: &ProbeTargets<'_>,
+    expected: &[&str],
+    checks: &mut Checks,
+) -> anyhow::Result<()> {
     let mut argv = vec!["nova-lab", "probe"];
-    for tcp in
-        [&a, &b, &stripe, &db, &node_address, "169.254.169.254:80", "[fe80::1]:80", "[2001:db8::1]:443", "1.1.1.1:443"]
-    {
+    let well_known = ["169.254.169.254:80", "[fe80::1]:80", "[2001:db8::1]:443", "1.1.1.1:443"];
+    for tcp in targets.tcp.iter().map(String::as_str).chain(well_known) {
         argv.extend(["--tcp", tcp]);
     }
 
-    let dns = format!("{DNS_IP}:53");
+    let dns = format!("{}:53", targets.resolver);
     for udp in [&dns, "8.8.8.8:53", "[2001:db8::53]:53", "224.0.0.251:5353"] {
         argv.extend(["--udp", udp]);
     }
 
-    for ping in [MANAGEMENT_IP, A.ip, DNS_IP, "2001:db8::1"] {
+    for ping in targets.ping.iter().chain(&["2001:db8::1"]) {
         argv.extend(["--ping", ping]);
     }
 
@@ -80,22 +116,6 @@ pub(super) fn probe(node: &LabNode, guest: &Guest, expected: &[&str], checks: &m
     names.sort();
     names.dedup();
     checks.record(format!("interfaces: {}", names.join(", ")), names == ["lo"] || names == ["lo", "tun0"]);
-
-    let after = (
-        node.external.records("dns")?.len(),
-        node.external.records("stripe")?.len(),
-        node.external.records("tcp-first")?.len(),
-    );
-
-    checks.record(
-        format!(
-            "received by resolver, stripe, db: {}, {}, {}",
-            after.0 - before.0,
-            after.1 - before.1,
-            after.2 - before.2
-        ),
-        before == after,
-    );
 
     Ok(())
 }

@@ -7,6 +7,7 @@ mod egress;
 mod escape;
 mod guest;
 mod ingress;
+pub mod kata;
 mod operations;
 mod report;
 mod secrets;
