@@ -102,8 +102,8 @@ impl fmt::Display for Report {
         }
 
         writeln!(f, "\nNot run for any item:\n")?;
-        writeln!(f, "- Kata Containers and Cloud Hypervisor: the checks use nova's own QEMU microVM.")?;
-        writeln!(f, "  Kata has [tests of its own](../contributing/testing.md#kata).")?;
+        writeln!(f, "- Cloud Hypervisor. Rows that start with \"Under Kata\" use Kata's QEMU, through the")?;
+        writeln!(f, "  [`kata` group](../contributing/testing.md#kata). All others use nova's own microVM or none.")?;
 
         if accel == "tcg" {
             writeln!(f, "- KVM: it cannot boot guests on this machine. QEMU's emulator is not a security boundary.")?;

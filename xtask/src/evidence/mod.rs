@@ -22,7 +22,7 @@ pub(crate) struct Args {
     /// Items to run; the others are reported as not run [default: all]
     #[arg(value_parser = clap::value_parser!(u8).range(1..=8))]
     items: Vec<u8>,
-    /// Also run the node VM, the fuzzers and an hour of faults, and measure a release build
+    /// Also run the node VM, Kata, the fuzzers and an hour of faults, and measure a release build
     #[arg(long)]
     full: bool,
     /// Print the report as JSON instead of a summary
@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn excluded_checks_are_not_run() -> anyhow::Result<()> {
         use Status::{NotRun, Passed};
-        for (full, expected) in [(false, [Passed, Passed, Passed, NotRun]), (true, [Passed; 4])] {
+        for (full, expected) in [(false, [Passed, Passed, Passed, NotRun, NotRun]), (true, [Passed; 5])] {
             let args = Args { items: vec![2], full, json: false };
             let results = evaluate(&args, claims::items()?, |_| (Passed, String::new()));
             assert_eq!(results.len(), 8);

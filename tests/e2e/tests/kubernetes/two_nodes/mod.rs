@@ -40,6 +40,7 @@ use anyhow::{Context, ensure};
 use nova_e2e::kubernetes::{Cluster, KataNode, NAMESPACE};
 use nova_e2e::lab::artifacts::Artifacts;
 
+use self::kata::Progress;
 use crate::scenario::check_all;
 
 type Step = fn(&Cluster) -> anyhow::Result<()>;
@@ -96,16 +97,21 @@ const STEPS: &[(&str, Step)] = &[
 #[test]
 #[ignore = "two-nodes: needs root, Kubernetes, containerd 2 and the images"]
 fn chart_runs_applications() -> anyhow::Result<()> {
-    run_test(STEPS, None)
+    run_test(STEPS, None, None)
 }
 
-/// Runs the steps, or those in `NOVA_STEPS`, on a new cluster or on the one in `NOVA_CLUSTER`.
-fn run_test(steps: &[(&str, Step)], kata: Option<KataNode>) -> anyhow::Result<()> {
+/// Runs the steps in `NOVA_STEPS`, or else all that `progress` lacks, on a new cluster or on the one in `NOVA_CLUSTER`.
+fn run_test(steps: &[(&str, Step)], kata: Option<KataNode>, progress: Option<&Progress>) -> anyhow::Result<()> {
     let stage = Artifacts::from_env()?;
     let all: Vec<_> = steps.iter().map(|(name, _)| *name).collect();
-    let selection = std::env::var("NOVA_STEPS").unwrap_or_else(|_| all.join(","));
+    let requested = std::env::var("NOVA_STEPS").ok();
+    let selection = match &requested {
+        Some(names) => names.split(',').collect(),
+        None => remaining_steps(&all, progress)?,
+    };
+
     let step = |name| steps.iter().find(|step| step.0 == name).with_context(|| format!("{name} is not in {all:?}"));
-    let steps = selection.split(',').map(step).collect::<anyhow::Result<Vec<_>>>()?;
+    let steps = selection.into_iter().map(step).collect::<anyhow::Result<Vec<_>>>()?;
 
     let cluster = match (std::env::var("NOVA_CLUSTER"), kata) {
         (Ok(init_pids), None) => Cluster::attach(&stage, &init_pids),
@@ -115,7 +121,7 @@ fn run_test(steps: &[(&str, Step)], kata: Option<KataNode>) -> anyhow::Result<()
     };
 
     println!("NOVA_CLUSTER='{}'", cluster.init_pids());
-    let result = run_steps(&cluster, &steps);
+    let result = run_steps(&cluster, &steps, progress);
     if std::env::var_os("NOVA_KEEP").is_some() {
         println!("{result:?}\nthe cluster runs until this test is interrupted");
         loop {
@@ -123,16 +129,38 @@ fn run_test(steps: &[(&str, Step)], kata: Option<KataNode>) -> anyhow::Result<()
         }
     }
 
-    result
+    result?;
+    match progress {
+        Some(progress) if requested.is_none() => progress.clear(),
+        _ => Ok(()),
+    }
+}
+
+/// Leaves out the steps that have passed, except `install`, which the others need.
+fn remaining_steps<'a>(all: &[&'a str], progress: Option<&Progress>) -> anyhow::Result<Vec<&'a str>> {
+    let Some(progress) = progress else { return Ok(all.to_vec()) };
+
+    let mut remaining = Vec::new();
+    for name in all {
+        match progress.passed(name)? {
+            Some(line) if *name != "install" => println!("{line} in an earlier run of this commit"),
+            _ => remaining.push(*name),
+        }
+    }
+    Ok(remaining)
 }
 
 /// Continues after a failed step, unless nothing could be installed.
-fn run_steps(cluster: &Cluster, steps: &[&(&str, Step)]) -> anyhow::Result<()> {
+fn run_steps(cluster: &Cluster, steps: &[&(&str, Step)], progress: Option<&Progress>) -> anyhow::Result<()> {
     let mut results = Vec::new();
     for (name, step) in steps {
         let start = Instant::now();
         let result = step(cluster);
         println!("{name}: {} in {} s", if result.is_ok() { "passed" } else { "FAILED" }, start.elapsed().as_secs());
+
+        if let Some(progress) = progress {
+            progress.record(name, result.is_ok(), start.elapsed())?;
+        }
 
         if let Err(error) = &result {
             println!("{error:#}\n{}", describe(cluster));

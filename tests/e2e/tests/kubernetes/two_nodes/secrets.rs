@@ -9,11 +9,11 @@ use super::agent::{FIRST_CALLS, Site};
 use super::{query, release};
 
 /// Asks the API server, which stands in for an external API, whose token the request had.
-const WHO_AM_I: &str = r#"wget -q -O - --header 'Content-Type: application/json' --post-data '{}' \
+pub(super) const WHO_AM_I: &str = r#"wget -q -O - --header 'Content-Type: application/json' --post-data '{}' \
     http://kubernetes.default.svc/apis/authentication.k8s.io/v1/selfsubjectreviews"#;
 
-/// Binds a Credential to running pods, then rotates and deletes it.
-pub(super) fn inject_credential(cluster: &Cluster) -> anyhow::Result<()> {
+/// Gives the release the external CAs `cluster`, which is the API server's, and `partner`.
+pub(super) fn add_external_cas(cluster: &Cluster) -> anyhow::Result<()> {
     let pki = cluster.dir()?.join("pki/apiserver.crt");
     let ca = cluster.on("control", &format!("sed '1,/END CERT/d' {}", pki.display()))?;
     std::fs::write(
@@ -22,14 +22,39 @@ pub(super) fn inject_credential(cluster: &Cluster) -> anyhow::Result<()> {
     )?;
 
     cluster.install_chart("--reuse-values --values /run/cas.json")?;
-    release::wait_ready(cluster)?;
+    release::wait_ready(cluster)
+}
 
-    let store_token = |account: &str| {
-        let create =
-            format!("create secret generic api -n {NAMESPACE} --type=nova.io/credential --dry-run=client -o json");
-        let token = format!("kubectl create token {account} -n inject");
-        cluster.on("control", &format!("{token} | kubectl {create} --from-file=value=/dev/stdin | kubectl apply -f -"))
+/// Stores a token of a ServiceAccount in the Secret `api`.
+pub(super) fn store_token(site: &Site<'_>, account: &str) -> anyhow::Result<()> {
+    let create = format!("create secret generic api -n {NAMESPACE} --type=nova.io/credential --dry-run=client -o json");
+    let token = format!("kubectl create token {account} -n {}", site.namespace);
+    let script = format!("{token} | kubectl {create} --from-file=value=/dev/stdin | kubectl apply -f -");
+    site.cluster.on("control", &script).map(drop)
+}
+
+/// Lets `callers` make the request [`WHO_AM_I`] with the Credential `api`, and binds that to `holders`.
+pub(super) fn allow_api_calls(site: &Site<'_>, callers: &[&str], holders: &[&str]) -> anyhow::Result<()> {
+    let rule = |name| {
+        json!({
+            "from": {"workload": name}, "to": {"service": "kubernetes", "namespace": "default", "port": 443, "ca": "cluster"},
+            "http": {"methods": ["POST"], "paths": ["/apis/**"]}, "credential": "api",
+        })
     };
+    let rules: Vec<_> = callers.iter().map(rule).collect();
+    site.apply("nova.io/v1alpha1", "Policy", json!({"name": "api"}), json!({"rules": rules}))?;
+
+    let spec = json!({
+        "form": "bearer", "hosts": ["kubernetes.default.svc"], "ca": "cluster",
+        "source": {"secret": {"name": "api"}},
+        "workloads": {"namespace": site.namespace, "serviceAccounts": holders},
+    });
+    site.apply("nova.io/v1alpha1", "Credential", json!({"name": "api"}), spec)
+}
+
+/// Binds a Credential to running pods, then rotates and deletes it.
+pub(super) fn inject_credential(cluster: &Cluster) -> anyhow::Result<()> {
+    add_external_cas(cluster)?;
 
     Site::run(cluster, "inject", "shared", |site| {
         let clients = [("client-0", "shared"), ("client-1", "dedicated"), ("client-2", "shared")];
@@ -40,21 +65,7 @@ pub(super) fn inject_credential(cluster: &Cluster) -> anyhow::Result<()> {
             site.expect_first_calls(name)?;
         }
 
-        let rule = |(name, _)| {
-            json!({
-                "from": {"workload": name}, "to": {"service": "kubernetes", "namespace": "default", "port": 443, "ca": "cluster"},
-                "http": {"methods": ["POST"], "paths": ["/apis/**"]}, "credential": "api",
-            })
-        };
-
-        site.apply("nova.io/v1alpha1", "Policy", json!({"name": "api"}), json!({"rules": clients.map(rule)}))?;
-        let spec = json!({
-            "form": "bearer", "hosts": ["kubernetes.default.svc"], "ca": "cluster",
-            "source": {"secret": {"name": "api"}},
-            "workloads": {"namespace": "inject", "serviceAccounts": ["client-0", "client-1"]},
-        });
-
-        site.apply("nova.io/v1alpha1", "Credential", json!({"name": "api"}), spec)?;
+        allow_api_calls(site, &clients.map(|(name, _)| name), &["client-0", "client-1"])?;
         let expect = |client: &str, text: &str| {
             wait_until(&format!("{client} gets {text}"), || {
                 let response = cluster.exec("inject", client, &format!("{WHO_AM_I} 2>&1 || :"))?;
@@ -64,7 +75,7 @@ pub(super) fn inject_credential(cluster: &Cluster) -> anyhow::Result<()> {
         };
 
         for account in ["server", "default"] {
-            store_token(account)?;
+            store_token(site, account)?;
             ["client-0", "client-1"].iter().try_for_each(|client| expect(client, &format!("inject:{account}")))?;
         }
 

@@ -1,4 +1,4 @@
-"""Apps and peers that fill a connection's buffers. Usage: resources.py stall|flood|upload|sink [ARGUMENT]..."""
+"""Apps and peers that fill a connection's buffers. Usage: resources.py FUNCTION [ARGUMENT]..."""
 
 import os
 import resource
@@ -66,6 +66,40 @@ def send_or_forget(selector, connection):
     except OSError:
         selector.unregister(connection)
         connection.close()
+
+
+def echo_later():
+    """Reads nothing until /tmp/read exists, and then returns all that the client has sent."""
+    listener = socket.create_server(("", PORT))
+    listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 16384)
+    open("/tmp/listening", "w").close()
+    while not os.path.exists("/tmp/read"):
+        time.sleep(0.1)
+
+    while True:
+        connection, _ = listener.accept()
+        with connection:
+            try:
+                connection.sendall(connection.makefile("rb").read())
+            except ConnectionError as error:
+                print(error)
+
+
+def trickle(address, interval_seconds):
+    """Sends 500 kB in messages that are too long for the guest's kernel to merge, and compares the echo."""
+    connection = socket.create_connection((address, PORT))
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 1 << 20)
+
+    messages = [b"%0199d\n" % number for number in range(2500)]
+    for message in messages:
+        connection.sendall(message)
+        time.sleep(float(interval_seconds))
+    connection.shutdown(socket.SHUT_WR)
+    print("sent")
+
+    echo = connection.makefile("rb").read()
+    print("intact" if echo == b"".join(messages) else f"the echo of {len(echo)} bytes differs")
 
 
 def upload():

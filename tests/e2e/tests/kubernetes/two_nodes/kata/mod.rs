@@ -1,35 +1,35 @@
 //! Runs the chart under real Kata Containers, which only the first node has. See `docs/contributing/testing.md`.
 
+mod containment;
+mod progress;
 mod resources;
 
 use std::path::PathBuf;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use nova_e2e::kubernetes::{Cluster, KataNode, NODES};
 use nova_testkit::workspace_root;
 
-use super::agent::Site;
+pub(super) use self::progress::Progress;
 use super::{Step, agent, outside, release, rollout, run_test, secrets, shop, sockets, syscalls};
 use crate::machine::image;
 use crate::platform;
 
-const RUST_SHIM: &str = "/opt/kata/runtime-rs/bin/containerd-shim-kata-v2";
-
-/// The steps, in order. The Go agent's supervisors need the vsock ports, so they run before the chart's.
+/// The steps, in order. The Go agent's supervisors need the vsock ports, so they run before the chart's. The steps after
+/// `install` do not depend on each other, so that a run can resume at any of them.
 const STEPS: &[(&str, Step)] = &[
     ("go-agent", run_go_agent),
     ("install", release::install),
-    ("confinement", confine_qemu),
-    ("helm-test", release::run_helm_test),
-    ("shop", shop::deploy),
-    ("revocation", shop::revoke_policy),
-    ("shop-removal", shop::remove),
     ("outside", outside::exchange_traffic),
+    ("helm-test", release::run_helm_test),
+    ("containment", containment::contain_root_guest),
+    ("shop", run_shop),
     ("credentials", secrets::inject_credential),
     ("sockets", sockets::run_examples),
     ("syscalls", syscalls::enforce_profiles),
     ("dedicated", agent::isolate_dedicated_pods),
     ("rollout", rollout::move_outside_clients),
+    ("small-messages", resources::deliver_small_messages),
     ("stalled-connections", resources::survive_stalled_connections),
     ("busy-cpu", resources::probe_busy_app),
     ("last-data", resources::deliver_last_data),
@@ -43,7 +43,8 @@ fn chart_runs_kata_pods() -> anyhow::Result<()> {
 
     let is_direct = std::env::var_os("NOVA_KATA_DIRECT").is_some_and(|value| value == "1");
     let vm_image = if is_direct { None } else { Some(image::kvm_host()) };
-    run_test(STEPS, Some(KataNode { installation, vm_image }))
+    let progress = Progress::open(&installation)?;
+    run_test(STEPS, Some(KataNode { installation, vm_image }), progress.as_ref())
 }
 
 /// Follows `docs/node/kata.md` on the node, with the package's files and a containerd of its own.
@@ -64,34 +65,8 @@ fn run_go_agent(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.on(NODES[0], &script).map(drop)
 }
 
-fn confine_qemu(cluster: &Cluster) -> anyhow::Result<()> {
-    call_and_inspect(cluster, RUST_SHIM)
-}
-
-/// Calls a Kata pod from the other node, and examines its QEMU from the host.
-fn call_and_inspect(cluster: &Cluster, shim: &str) -> anyhow::Result<()> {
-    Site::run(cluster, "confinement", "shared", |site| {
-        site.pod("client-0", NODES[1], "shared", "sleep 1000")?;
-        site.wait_for_call("client-0")?;
-
-        let pids = cluster.on(NODES[0], "pgrep --full '^[^ ]*qemu-system[^ ]* -name sandbox-'")?;
-        for pid in pids.lines() {
-            inspect_qemu(cluster, pid, shim)?;
-        }
-        Ok(())
-    })
-}
-
-fn inspect_qemu(cluster: &Cluster, pid: &str, shim: &str) -> anyhow::Result<()> {
-    cluster.on(NODES[0], &format!("test /proc/$(ps -o ppid= -p {pid} | xargs)/exe -ef {shim}"))?;
-
-    let command = cluster.on(NODES[0], &format!("tr '\\0' ' ' </proc/{pid}/cmdline"))?;
-    ensure!(command.contains("elevateprivileges=deny,spawn=deny"), "QEMU has no sandbox: {command}");
-    ensure!(!command.contains("virtio-net"), "the VM has a NIC: {command}");
-
-    // The kernel's view of each thread. Mode 2 is SECCOMP_MODE_FILTER.
-    let fields = "grep --no-filename -e ^NoNewPrivs: -e ^Seccomp:";
-    let status = cluster.on(NODES[0], &format!("{{ {fields} /proc/{pid}/task/*/status || :; }} | sort -u | xargs"))?;
-    ensure!(status.trim() == "NoNewPrivs: 1 Seccomp: 2", "QEMU's threads have {status}");
-    Ok(())
+fn run_shop(cluster: &Cluster) -> anyhow::Result<()> {
+    let result = shop::deploy(cluster).and_then(|()| shop::revoke_policy(cluster));
+    let removal = shop::remove(cluster);
+    result.and(removal)
 }

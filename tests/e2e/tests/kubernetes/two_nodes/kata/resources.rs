@@ -15,26 +15,44 @@ const POD: &str = "app";
 const ATTEMPTED_CONNECTIONS: u32 = 1000;
 /// The connections that one client must get at least.
 const MIN_CONNECTIONS: usize = 150;
+/// Time between small messages, in which the supervisor forwards each in a packet of its own.
+const MESSAGE_INTERVAL: Duration = Duration::from_millis(2);
 const MIN_PROBES: usize = 30;
 /// Time in which Kata would destroy the VM if nothing waited for the relay. It is well within the relay's timeout.
 const STOP_DELAY: Duration = Duration::from_secs(1);
+
+/// Sends more small messages than the guest can buffer to an app that reads only afterwards, and compares its echo.
+pub(super) fn deliver_small_messages(cluster: &Cluster) -> anyhow::Result<()> {
+    cluster.on("control", "rm -f /var/log/trickle")?;
+
+    Site::run_empty(cluster, "small-messages", |site| {
+        let address = start_server(site, "echo_later")?;
+        let interval = scaled(MESSAGE_INTERVAL).as_secs_f64().to_string();
+        cluster.start_program("trickle", ["python3", "-uc", SCRIPT, "trickle", &address, &interval])?;
+
+        let wait_for_lines = |count| {
+            wait_until("the client has made progress", || {
+                let log = cluster.log("trickle");
+                ensure!(log.lines().count() >= count, "{log}");
+                Ok(log)
+            })
+        };
+
+        wait_for_lines(1)?;
+        cluster.exec(site.namespace, POD, "touch /tmp/read")?;
+
+        let log = wait_for_lines(2)?;
+        ensure!(log == "sent\nintact\n", "{log}");
+        Ok(())
+    })
+}
 
 /// Fills connections in both directions, while neither the app nor its client reads.
 pub(super) fn survive_stalled_connections(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.on("control", "rm -f /var/log/flood")?;
 
     Site::run_empty(cluster, "stalled", |site| {
-        allow(site, json!({"from": {"cidr": "10.88.0.1/32"}, "to": {"workload": "default", "port": 7000}}))?;
-
-        let mut container = python("stall");
-        container["resources"] = json!({"limits": {"memory": "64Mi"}});
-        container["readinessProbe"] =
-            json!({"exec": {"command": ["test", "-e", "/tmp/listening"]}, "timeoutSeconds": 10});
-        let metadata = json!({"name": POD, "annotations": {"nova.io/ports": r#"[{"port": 7000, "mode": "tcp"}]"#}});
-        site.apply("v1", "Pod", metadata, pod_spec(container))?;
-        cluster.kubectl_wait(&format!("wait -n {} pod/{POD} --for=condition=Ready", site.namespace))?;
-
-        let address = field(site, ".status.podIP")?;
+        let address = start_server(site, "stall")?;
         let count = ATTEMPTED_CONNECTIONS.to_string();
         let quiet = scaled(Duration::from_secs(3)).as_secs().to_string();
         let before = available_kib(site)?;
@@ -44,6 +62,20 @@ pub(super) fn survive_stalled_connections(cluster: &Cluster) -> anyhow::Result<(
         cluster.stop_program("flood")?;
         result
     })
+}
+
+/// Starts a function of the script in the smallest VM, lets the control plane call it, and returns its address.
+fn start_server(site: &Site<'_>, function: &str) -> anyhow::Result<String> {
+    allow(site, json!({"from": {"cidr": "10.88.0.1/32"}, "to": {"workload": "default", "port": 7000}}))?;
+
+    let mut container = python(function);
+    container["resources"] = json!({"limits": {"memory": "64Mi"}});
+    container["readinessProbe"] = json!({"exec": {"command": ["test", "-e", "/tmp/listening"]}, "timeoutSeconds": 10});
+    let metadata = json!({"name": POD, "annotations": {"nova.io/ports": r#"[{"port": 7000, "mode": "tcp"}]"#}});
+    site.apply("v1", "Pod", metadata, pod_spec(container))?;
+    site.cluster.kubectl_wait(&format!("wait -n {} pod/{POD} --for=condition=Ready", site.namespace))?;
+
+    field(site, ".status.podIP")
 }
 
 fn check_stalled_pod(site: &Site<'_>, available_before_kib: usize) -> anyhow::Result<()> {
