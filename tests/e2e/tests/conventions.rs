@@ -68,7 +68,8 @@ fn documented_lists_are_complete() {
 #[test]
 fn conformance_links_to_existing_code() {
     let page = fs::read_to_string(root().join("docs/contributing/design-conformance.md")).unwrap();
-    let steps = fs::read_to_string(root().join("tests/e2e/tests/kubernetes/two_nodes/mod.rs")).unwrap();
+    let two_nodes = root().join("tests/e2e/tests/kubernetes/two_nodes");
+    let steps = ["mod.rs", "kata/mod.rs"].map(|file| fs::read_to_string(two_nodes.join(file)).unwrap()).concat();
     let sources = rust_files();
 
     let mut row_count = 0;

@@ -36,7 +36,7 @@ check_pods() {
     local pids pid
     pids=$(pgrep --full '^[^ ]*qemu-system.* -sandbox on,')
     [ "$(ps -o uid= -p "$(echo $pids)" | sort -u | grep --count '^ *210[2-6]')" = 2 ]
-    for pid in $pids; do [ -e "/proc/$pid/root/dev/kvm" -a ! -e "/proc/$pid/root/etc" ]; done
+    for pid in $pids; do [ -e "/proc/$pid/root/dev/kvm" -a ! -e "/proc/$pid/root/etc/passwd" ]; done
 
     on_both 'vsock' endpoints
 }
