@@ -70,7 +70,9 @@ pub(super) fn deploy(cluster: &Cluster) -> anyhow::Result<()> {
         wait_rollout(cluster, SHOP, &format!("deployment/{name}"))?;
     }
 
-    apply(include_str!("apps/clients.yaml"))?;
+    // A DaemonSet ignores the node selector of its RuntimeClass.
+    let label = if cluster.has_kata() { "nova.io/kata" } else { "nova.io/ready" };
+    apply(&include_str!("apps/clients.yaml").replace("NODE_LABEL", label))?;
     wait_rollout(cluster, SHOP, "daemonset/client")?;
     ClientLogs(vec![String::new(); NODES.len()]).expect_only_successes(cluster)?;
 

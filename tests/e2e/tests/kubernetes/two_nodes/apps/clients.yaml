@@ -7,6 +7,7 @@ spec:
     metadata: {labels: {app: client}}
     spec:
       runtimeClassName: nova
+      nodeSelector: {NODE_LABEL: "true"}
       serviceAccountName: client
       containers:
         - name: client
