@@ -39,7 +39,7 @@ pub fn exec_kata_qemu(qemu: &Path, args: Vec<String>) -> anyhow::Result<Infallib
     let user = user::of_network_namespace().context("failed to choose a user for QEMU")?;
 
     // An open directory of the shim would lead out of the jail.
-    sys::close_inherited_fds_on_exec().context("failed to close inherited descriptors")?;
+    sys::close_inherited_fds_on_exec().context("failed to close the shim's descriptors")?;
     let command_line = CommandLine::prepare(args)?;
 
     let mut jail = Jail::new(Role::KataVmm, Some(user));
