@@ -32,7 +32,8 @@ const EXPECTED_DEVICES: [&str; 5] = ["0x0003", "0x0004", "0x0008", "0x0013", "0x
 /// The start of the PCI class of network controllers.
 const NETWORK_CLASS: &str = "0x02";
 
-/// Counts the packets with a pod's source address that reach the node's network.
+/// Counts the packets with a pod's source address that reach the node's network. Those of established connections do not
+/// count, because the supervisor still has one in its pool from the set-up.
 struct PacketCounter {
     address: String,
 }
@@ -177,8 +178,14 @@ fn victim_requests(victim: &Pod) -> anyhow::Result<usize> {
 
 impl PacketCounter {
     fn start(pod: &Pod) -> anyhow::Result<Self> {
-        iptables(&["--append", "PREROUTING", "--source", &pod.ip])?;
-        Ok(Self { address: pod.ip.clone() })
+        let counter = Self { address: pod.ip.clone() };
+        counter.change_rule("--append")?;
+        Ok(counter)
+    }
+
+    fn change_rule(&self, command: &str) -> anyhow::Result<()> {
+        let filter = ["--source", &self.address, "--match", "conntrack", "!", "--ctstate", "ESTABLISHED"];
+        iptables(&[&[command, "PREROUTING"][..], &filter].concat()).map(drop)
     }
 
     fn read(&self) -> anyhow::Result<usize> {
@@ -190,12 +197,12 @@ impl PacketCounter {
 
 impl Drop for PacketCounter {
     fn drop(&mut self) {
-        if let Err(error) = iptables(&["--delete", "PREROUTING", "--source", &self.address]) {
+        if let Err(error) = self.change_rule("--delete") {
             eprintln!("{error:#}");
         }
     }
 }
 
 fn iptables(args: &[&str]) -> anyhow::Result<String> {
-    stdout(Command::new("iptables").args(["--wait", "--table", "raw"]).args(args))
+    stdout(Command::new("iptables").args(["--wait", "--table", "mangle"]).args(args))
 }

@@ -129,8 +129,9 @@ fn read_only_shares(pods: &Pods, checks: &mut Checks) -> anyhow::Result<()> {
         ("a container's root", "*/rootfs", "touch $dir/new", "done"),
         ("a device node", "*/rootfs", "mknod $dir/disk b 8 0", "Operation not permitted"),
         ("the hooks", "sandbox-mounts/*/prestart", "touch $dir/new", "Read-only file system"),
-        ("nova's programs", "*-bin", "touch $dir/nova-init", "Read-only file system"),
-        ("a read-only volume", "*-.nova", "touch $dir/new", "Read-only file system"),
+        ("nova's programs", "sandbox-*-*/prestart", "touch $dir/../nova-init", "Read-only file system"),
+        ("/.nova", "sandbox-*-export", "touch $dir/new", "Read-only file system"),
+        ("a read-only volume", "sandbox-*-kube-api-access-*", "touch $dir/new", "Read-only file system"),
     ] {
         let attempt = format!("cd $dir; {command} 2>&1 && echo done || :");
         let output = shell(&root, &format!("for dir in {SHARE}/passthrough/{dirs}; do {attempt}; done"), b"")?;
