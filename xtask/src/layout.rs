@@ -347,8 +347,8 @@ mod tests {
         let share = tempfile::tempdir()?;
         install_platform_files(share.path(), Path::new("/opt/x"))?;
 
-        let settings = fs::read_to_string(share.path().join("kata/10-nova.toml"))?;
-        assert!(settings.contains("/opt/x/lib/nova") && !settings.contains("/usr/lib/nova"), "{settings}");
+        let script = fs::read_to_string(share.path().join("kata/qemu.sh"))?;
+        assert!(script.contains("/opt/x/lib/nova") && !script.contains("/usr/lib/nova"), "{script}");
         Ok(())
     }
 

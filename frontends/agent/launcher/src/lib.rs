@@ -56,7 +56,7 @@ pub use jail::{Jail, QEMU_SANDBOX, Role};
 pub use kata::{KATA_USERS, KataUsersError, check_kata_users, exec_kata_qemu};
 pub use mounts::{ContainerMounts, LinkMount, Mounts, STORAGE_DIR};
 use overlay::Overlays;
-pub use share::{SHARED_FILE_NAME, Share};
+pub use share::{SHARED_FILE_NAME, Share, bind_read_only};
 pub use userns::{is_rootless, unshare_user};
 pub use vacate::{VacateError, kill_user_processes, vacate_uid};
 

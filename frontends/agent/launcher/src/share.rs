@@ -199,6 +199,17 @@ fn protect(path: &Path) -> io::Result<()> {
     attach(&tree, path)
 }
 
+/// Mounts `source`, without its submounts, on `target`. The mount is read-only before it is attached, so its copies in
+/// other mount namespaces are too. It receives no later mounts of the source.
+///
+/// # Errors
+/// Fails without `CAP_SYS_ADMIN`, before Linux 5.12, or if only one of the paths is a directory.
+pub fn bind_read_only(source: &Path, target: &Path) -> io::Result<()> {
+    let tree = open_tree(CWD, source, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
+    set_mount_attributes(tree.as_fd(), MOUNT_ATTR_RDONLY)?;
+    attach(&tree, target)
+}
+
 /// Attaches a detached mount tree. A symlink at `target` is not followed.
 pub(super) fn attach(tree: &OwnedFd, target: &Path) -> io::Result<()> {
     Ok(move_mount(tree, "", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)

@@ -15,8 +15,9 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::host;
 use crate::install::kata::{self, HANDLER_DIR, Installation, KataOptions};
+use crate::read_only::ReadOnlyMounts;
+use crate::{host, paths};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -131,6 +132,9 @@ fn detect(options: &KataOptions) -> anyhow::Result<Installation> {
 
 fn configure(options: &KataOptions) -> anyhow::Result<()> {
     // Kata names the mount after the link's target.
-    let release = Path::new(crate::paths::CURRENT_RELEASE).canonicalize().context("failed to find the release")?;
-    detect(options)?.configure(Path::new(HANDLER_DIR), &release)
+    let release = Path::new(paths::CURRENT_RELEASE).canonicalize().context("failed to find the release")?;
+    let installation = detect(options)?;
+
+    let release = ReadOnlyMounts::new(paths::READ_ONLY).add_release(&release)?;
+    installation.configure(Path::new(HANDLER_DIR), &release)
 }

@@ -24,6 +24,7 @@ mod node_config;
 mod nri;
 mod paths;
 mod placements;
+mod read_only;
 mod recordings;
 mod run;
 mod secrets;

@@ -25,6 +25,8 @@ pub(crate) const GUESTS: &str = "/run/nova/guests";
 pub(crate) const CONFIG: &str = "/run/nova/config";
 /// Bundles. Each has a directory of its own, because a supervisor's sandbox grants access by directory.
 pub(crate) const BUNDLES: &str = "/run/nova/bundles";
+/// The read-only mounts that Kata shares with its guests.
+pub(crate) const READ_ONLY: &str = "/run/nova/read-only";
 /// Trust anchors, SVIDs and credentials.
 pub(crate) const SECRETS: &str = "/run/nova/secrets";
 

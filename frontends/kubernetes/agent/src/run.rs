@@ -20,6 +20,7 @@ use crate::context::{ClusterDns, Context, Health, Options};
 use crate::health::HealthReporter;
 use crate::kata::KataMonitor;
 use crate::paths::{self, DEDICATED_UIDS, INSTANCES, SUPERVISOR_UID};
+use crate::read_only::ReadOnlyMounts;
 use crate::supervisors::{bundles, config, upgrade};
 use crate::{files, host, logs, node_config, nri, placements};
 
@@ -70,7 +71,9 @@ pub(crate) async fn run(mut options: Options) -> anyhow::Result<()> {
 fn spawn_sources(context: &Context, agent: &Arc<Agent>, kata: Option<KataMonitor>, tasks: &mut JoinSet<Infallible>) {
     let sandboxes = watch::Sender::new(nri::restore(agent));
     tasks.spawn(placements::run(context.clone(), Arc::clone(agent), sandboxes.subscribe()));
-    tasks.spawn(nri::Plugin { context: context.clone(), agent: Arc::clone(agent), sandboxes }.run());
+
+    let read_only = ReadOnlyMounts::new(paths::READ_ONLY);
+    tasks.spawn(nri::Plugin { context: context.clone(), agent: Arc::clone(agent), sandboxes, read_only }.run());
 
     crate::services::spawn(context, &agent.node().table, tasks);
     tasks.spawn(bundles::deliver(context.clone(), Arc::clone(agent)));

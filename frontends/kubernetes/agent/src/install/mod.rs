@@ -28,6 +28,7 @@ use serde_json::json;
 use self::containerd::Containerd;
 use self::drop_in::{CNI_CONF_DIR, EffectiveConfig};
 use self::release::Release;
+use crate::read_only::ReadOnlyMounts;
 use crate::{host, paths};
 
 /// A JSON array with the result of [`seccomp_handlers`].
@@ -109,6 +110,7 @@ pub(crate) fn uninstall(options: &Options) -> anyhow::Result<()> {
         fs::remove(Path::new(CNI_CONF_DIR))?;
 
         remove_network_namespaces()?;
+        ReadOnlyMounts::new(paths::READ_ONLY).clear()?;
         fs::remove(Path::new(paths::RUN))?;
 
         for name in STATE_ENTRIES {

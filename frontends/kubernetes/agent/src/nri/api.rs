@@ -55,6 +55,7 @@ messages! {
     StateChangeEvent {
         1: int32 => event: i32,
         2: message, required => pod: PodSandbox,
+        3: bytes => container: Vec<u8>,
     }
     CreateContainerRequest {
         1: message, required => pod: PodSandbox,

@@ -35,6 +35,7 @@ use nova_agent::pods::{Phase, PodStatus};
 use nova_kube_api::names::{RUNC_CLASS, is_nova_class};
 use prost::{DecodeError, Message};
 use tokio::sync::{Mutex, watch};
+use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 
 pub(crate) use self::confine::check_mounts;
@@ -43,6 +44,8 @@ pub(crate) use self::pod::PodSandbox;
 use self::pod::SandboxError;
 use self::vsock::UnguardedScan;
 use crate::context::Context;
+use crate::host;
+use crate::read_only::{ContainerName, ReadOnlyMounts};
 
 const SOCKET: &str = "/run/nri/nri.sock";
 /// If CreateContainer times out or the connection ends, NRI 0.11 continues without the adjustment, and still counts the
@@ -79,6 +82,7 @@ pub(crate) struct Plugin {
     pub(crate) context: Context,
     pub(crate) agent: Arc<Agent>,
     pub(crate) sandboxes: watch::Sender<Sandboxes>,
+    pub(crate) read_only: ReadOnlyMounts,
 }
 
 /// The progress of a connection. containerd sends Configure, then Synchronize, and then the other requests.
@@ -115,6 +119,8 @@ enum RequestError {
     TooLarge,
     #[error("cannot locate the agent's release directory: {0}")]
     Release(std::io::Error),
+    #[error("cannot protect the container's read-only mounts from its VM: {0:#}")]
+    ReadOnly(anyhow::Error),
     #[error("the pod's network has failed: {0}")]
     Failed(String),
     #[error("the pod's network is not ready yet: {0}; the kubelet will retry")]
@@ -194,6 +200,13 @@ impl Plugin {
                 }
             }
 
+            // These containers have never started.
+            for container in self.read_only.containers() {
+                if !self.sandboxes.borrow().contains_key(&container.uid) {
+                    self.remove_read_only_mounts(container).await;
+                }
+            }
+
             sleep(REAP_INTERVAL).await;
         }
     }
@@ -263,6 +276,12 @@ impl Plugin {
                 }
             }
             api::START_CONTAINER => {
+                // Kata has made its own mounts by now.
+                if pod.runtime_handler != RUNC_CLASS {
+                    let api::Container { name, .. } = Message::decode(&*event.container)?;
+                    self.remove_read_only_mounts(ContainerName { uid: pod.uid.clone(), name }).await;
+                }
+
                 let config = Arc::clone(&self.context.config.borrow());
                 let unstored = config.pods.get(&pod.uid).map_or(&[][..], |listed| &listed.identity_credentials);
 
@@ -320,6 +339,9 @@ impl Plugin {
             if let Some(placement) = placements.iter().find(|placement| placement.pod_uid() == pod.uid) {
                 adjust.mounts.extend(socket_volume::guest_mounts(&pod.uid, &placement.socket.volumes, &container));
             }
+
+            let mounts = self.add_read_only_mounts(&pod.uid, &container, adjust.mounts).await;
+            adjust.mounts = mounts.map_err(RequestError::ReadOnly)?;
         }
 
         if let Some(ticket) = confine::ticket(&self.context, &self.agent, &pod.uid, &container, deadline).await? {
@@ -330,6 +352,36 @@ impl Plugin {
         }
 
         Ok(api::CreateContainerResponse { adjust }.encode_to_vec())
+    }
+
+    /// Returns the `added` mounts and the container's own that have changed, with read-only mounts as their sources.
+    async fn add_read_only_mounts(
+        &self,
+        uid: &str,
+        container: &api::Container,
+        added: Vec<api::Mount>,
+    ) -> anyhow::Result<Vec<api::Mount>> {
+        let is_replaced = |own: &api::Mount| added.iter().any(|mount| mount.destination == own.destination);
+        let kept = container.mounts.iter().filter(|own| !is_replaced(own));
+        let mut mounts: Vec<_> = added.iter().chain(kept).cloned().collect();
+
+        let name = ContainerName { uid: uid.to_owned(), name: container.name.clone() };
+        let read_only = self.read_only.clone();
+        let add = move || read_only.add_container(&name, &mut mounts).map(|()| mounts);
+        let mut mounts = spawn_blocking(|| host::run(add)).await???;
+
+        mounts.retain(|mount| !container.mounts.contains(mount));
+        Ok(mounts)
+    }
+
+    async fn remove_read_only_mounts(&self, container: ContainerName) {
+        let read_only = self.read_only.clone();
+        let remove = move || read_only.remove_container(&container);
+
+        let result = async { spawn_blocking(|| host::run(remove)).await?? };
+        if let Err(error) = result.await {
+            tracing::warn!("{error:#}");
+        }
     }
 
     async fn wait_until_running(&self, pod: &api::PodSandbox, deadline: Instant) -> Result<PodStatus, RequestError> {

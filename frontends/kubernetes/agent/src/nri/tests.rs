@@ -180,7 +180,7 @@ async fn run_runc_pod(dir: &Path, pod: &api::PodSandbox) {
     let (_config_tx, config) = watch::channel(node_config(&[3128]));
     let plugin = start_agent(dir, config).await;
 
-    let event = api::StateChangeEvent { event: api::RUN_POD_SANDBOX, pod: pod.clone() };
+    let event = api::StateChangeEvent { event: api::RUN_POD_SANDBOX, pod: pod.clone(), container: Vec::new() };
     call(&plugin, "StateChange", event).await.unwrap();
     let adjustment = create_container(&plugin, pod).await.unwrap();
     assert!(adjustment.env.iter().any(|variable| variable.key == "SSL_CERT_FILE"), "no CA was delivered");
@@ -218,7 +218,7 @@ async fn run_pod(
     let ordinary = create_container(plugin, &host_pod).await.unwrap();
     assert!(ordinary.mounts.is_empty() && ordinary.env.is_empty());
 
-    let event = api::StateChangeEvent { event: api::RUN_POD_SANDBOX, pod: pod.clone() };
+    let event = api::StateChangeEvent { event: api::RUN_POD_SANDBOX, pod: pod.clone(), container: Vec::new() };
     call(plugin, "StateChange", event).await.unwrap();
 
     // Kata ignores a failed hook, so only the plugin keeps containers out of a guest without nova-init.
@@ -234,7 +234,8 @@ async fn run_pod(
     assert_eq!(scores.lines().collect::<Vec<_>>(), ["-1000"; 3]);
 
     let bundle = adjustment.env.iter().find(|variable| variable.key == "SSL_CERT_FILE").expect("no CA was delivered");
-    let bundle = bundle.value.replace(&adjustment.mounts[0].destination, &adjustment.mounts[0].source);
+    let export_dir = plugin.check_running(UID, "one").unwrap().private_dir.join(EXPORT_DIR);
+    let bundle = bundle.value.replace(&adjustment.mounts[0].destination, export_dir.to_str().unwrap());
     let ca = fs::read_to_string(Path::new(&bundle).with_file_name("ca.pem")).unwrap();
     assert!(ca.contains("CERTIFICATE") && fs::read_to_string(&bundle).unwrap().contains(&ca));
 
@@ -258,6 +259,7 @@ async fn run_pod(
     assert_eq!(plugin.check_running(UID, "one").unwrap().generation, 1);
 
     check_recorded_mounts(&adjustment);
+    check_read_only_mounts(plugin, &pod, &adjustment).await;
     check_syscalls(vm, &adjustment, &ordinary);
     check_ca_update(dir, supervisor, &trust_dir.join("ca.pem")).await;
     assert_eq!(shim.request_count(), 1, "the agent polls the shim");
@@ -273,6 +275,9 @@ async fn run_pod(
     let mut sandboxes = plugin.sandboxes.subscribe();
     let is_destroyed = tokio::time::timeout(TIMEOUT, sandboxes.wait_for(Sandboxes::is_empty)).await.is_ok();
     assert!(is_destroyed && nova_agent::host::start_time(vmm_pid).is_none());
+
+    poll_until(Instant::now() + TIMEOUT, || async { plugin.read_only.containers().is_empty() }).await;
+    assert!(plugin.read_only.containers().is_empty(), "a container that never started has kept its mounts");
 }
 
 /// Checks that the limit follows from the VM's 256 MiB.
@@ -315,6 +320,27 @@ fn check_recorded_mounts(adjustment: &api::ContainerAdjustment) {
         assert_eq!(expected["options"], json!(mount.options));
     }
     assert_eq!(adjustment.hooks, None, "Kata would run a hook on the node");
+}
+
+/// Checks that Kata's sources are read-only on the node, and last only until their container starts.
+async fn check_read_only_mounts(plugin: &Plugin, pod: &api::PodSandbox, adjustment: &api::ContainerAdjustment) {
+    let binds: Vec<_> = adjustment.mounts.iter().filter(|mount| mount.kind == "bind").collect();
+    let destinations: Vec<_> = binds.iter().map(|mount| &mount.destination).collect();
+    assert_eq!(destinations, ["/.nova", "/.nova/bin", "/config"]);
+
+    let on_node = |mount: &api::Mount| PathBuf::from(format!("/proc/1/root{}", mount.source));
+    for mount in &binds {
+        let error = fs::write(on_node(mount).join("new"), "").unwrap_err();
+        assert_eq!(error.kind(), std::io::ErrorKind::ReadOnlyFilesystem, "{}", mount.source);
+    }
+
+    let container = container_request(pod).container;
+    let event = api::StateChangeEvent { event: api::START_CONTAINER, pod: pod.clone(), container };
+    call(plugin, "StateChange", event).await.unwrap();
+    assert!(binds.iter().all(|mount| !on_node(mount).exists()));
+
+    create_container(plugin, pod).await.unwrap();
+    assert_eq!(plugin.read_only.containers().len(), 1);
 }
 
 /// Runs the self test of `helm test` under the plugin's seccomp profiles, and under defective ones.
@@ -454,7 +480,15 @@ fn container_request(pod: &api::PodSandbox) -> api::CreateContainerRequest {
         ..api::Mount::default()
     };
 
-    let container = api::Container { mounts: vec![sysfs, sockets], ..api::Container::default() }.encode_to_vec();
+    let config = api::Mount {
+        destination: "/config".into(),
+        kind: "bind".into(),
+        source: std::env::temp_dir().display().to_string(),
+        options: vec!["ro".into()],
+    };
+
+    let mounts = vec![sysfs, sockets, config];
+    let container = api::Container { name: "app".into(), mounts, ..api::Container::default() }.encode_to_vec();
     api::CreateContainerRequest { pod: pod.clone(), container }
 }
 
@@ -539,7 +573,8 @@ async fn start_agent(dir: &Path, config: watch::Receiver<Arc<NodeConfigSpec>>) -
         health: Health::default(),
     };
 
-    let plugin = Plugin { context, agent: agent.await.unwrap(), sandboxes: watch::Sender::default() };
+    let read_only = ReadOnlyMounts::new(dir.join("read-only"));
+    let plugin = Plugin { context, agent: agent.await.unwrap(), sandboxes: watch::Sender::default(), read_only };
     tokio::spawn(crate::placements::run(
         plugin.context.clone(),
         Arc::clone(&plugin.agent),
