@@ -29,12 +29,18 @@ pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl Stream for TcpStream {}
 impl Stream for UnixStream {}
+impl Stream for Box<dyn Stream> {}
 
 impl Target {
     /// Returns whether connecting calls getaddrinfo(3), which loads the container's NSS modules even in a static binary.
     pub(crate) fn needs_resolver(&self) -> bool {
         self.socket.is_none()
             && self.host.as_ref().is_some_and(|host| host != "localhost" && host.parse::<IpAddr>().is_err())
+    }
+
+    /// Returns `HOST:PORT`, if both are set.
+    pub(crate) fn authority(&self) -> Option<String> {
+        Some(format!("{}:{}", self.host.as_ref()?, self.port?))
     }
 
     /// Connects, and also returns the authority for requests.

@@ -5,8 +5,9 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
+use nix::sys::socket::{setsockopt, sockopt};
 use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream, lookup_host};
 use tokio::time::sleep;
 
 pub(super) const PATH: &str = "/messages";
@@ -19,6 +20,20 @@ const LEN: usize = 200;
 const INTERVAL: Duration = Duration::from_millis(2);
 /// Long enough for all messages to be sent.
 const PAUSE: Duration = Duration::from_secs(10);
+/// The reader's segment size, in bytes. The relay's send buffer grows with it, and would take all messages off the link.
+const SEGMENT_SIZE: u32 = 1000;
+/// The reader's receive buffer, in bytes.
+const BUFFER_SIZE: u32 = 16 * 1024;
+
+/// Opens the reader's connection.
+pub(super) async fn connect(authority: &str) -> anyhow::Result<TcpStream> {
+    let address = lookup_host(authority).await?.next().context("the server has no address")?;
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+
+    socket.set_recv_buffer_size(BUFFER_SIZE)?;
+    setsockopt(&socket, sockopt::TcpMaxSeg, &SEGMENT_SIZE)?;
+    socket.connect(address).await.with_context(|| format!("failed to connect to {authority}"))
+}
 
 /// Sends a response that consists of the messages.
 pub(super) async fn send(mut stream: TcpStream) -> std::io::Result<()> {

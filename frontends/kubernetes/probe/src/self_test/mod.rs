@@ -17,7 +17,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep};
 
-use crate::target::Target;
+use crate::target::{Stream, Target};
 use crate::web;
 
 /// Time for the server's pod to start, which may include an image pull and a VM boot.
@@ -68,9 +68,11 @@ pub(crate) async fn run(role: Role) -> anyhow::Result<()> {
                 sleep(RETRY_INTERVAL).await;
             }
 
-            expect(&target, "/denied", StatusCode::FORBIDDEN).await.map(drop).context("the policy is not enforced")?;
+            expect(&target, "/denied", StatusCode::FORBIDDEN).await.context("the policy is not enforced")?;
 
-            let body = expect(&target, messages::PATH, StatusCode::OK).await?;
+            let authority = target.authority().context("no address; pass --host and --port")?;
+            let stream = messages::connect(&authority).await?;
+            let body = get(stream, &authority, messages::PATH, StatusCode::OK).await?;
             messages::receive(body).await.context("small messages to a slow reader were lost")
         }
         Role::Interfaces => check_interfaces(),
@@ -115,8 +117,17 @@ fn check_interfaces() -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn expect(target: &Target, path: &str, expected: StatusCode) -> anyhow::Result<Incoming> {
+async fn expect(target: &Target, path: &str, expected: StatusCode) -> anyhow::Result<()> {
     let (stream, authority) = target.connect().await?;
+    get(stream, &authority, path, expected).await.map(drop)
+}
+
+async fn get(
+    stream: impl Stream + 'static,
+    authority: &str,
+    path: &str,
+    expected: StatusCode,
+) -> anyhow::Result<Incoming> {
     let request = Request::get(path).header("host", authority).body(Empty::new())?;
 
     let response = web::send(stream, request).await?;

@@ -72,6 +72,8 @@ def echo_later():
     """Reads nothing until /tmp/read exists, and then returns all that the client has sent."""
     listener = socket.create_server(("", PORT))
     listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 16384)
+    # The relay's send buffer grows with the segment size, and would take all messages off the vsock link.
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1000)
     open("/tmp/listening", "w").close()
     while not os.path.exists("/tmp/read"):
         time.sleep(0.1)
