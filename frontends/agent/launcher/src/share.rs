@@ -195,8 +195,7 @@ fn pin(path: &Path) -> io::Result<()> {
 
 fn protect(path: &Path) -> io::Result<()> {
     let tree = clone_tree(CWD, path)?;
-    set_mount_attributes(tree.as_fd(), MOUNT_ATTR_RDONLY)?;
-    attach(&tree, path)
+    attach_read_only(&tree, path)
 }
 
 /// Mounts `source`, without its submounts, on `target`. The mount is read-only before it is attached, so its copies in
@@ -206,8 +205,12 @@ fn protect(path: &Path) -> io::Result<()> {
 /// Fails without `CAP_SYS_ADMIN`, before Linux 5.12, or if only one of the paths is a directory.
 pub fn bind_read_only(source: &Path, target: &Path) -> io::Result<()> {
     let tree = open_tree(CWD, source, OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
+    attach_read_only(&tree, target)
+}
+
+fn attach_read_only(tree: &OwnedFd, target: &Path) -> io::Result<()> {
     set_mount_attributes(tree.as_fd(), MOUNT_ATTR_RDONLY)?;
-    attach(&tree, target)
+    attach(tree, target)
 }
 
 /// Attaches a detached mount tree. A symlink at `target` is not followed.

@@ -15,27 +15,19 @@
 
 use std::fs::{self, DirBuilder};
 use std::io::ErrorKind;
-use std::os::unix::fs::{DirBuilderExt, FileTypeExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use base64::Engine;
-use base64::engine::general_purpose::URL_SAFE;
 use nova_launcher::bind_read_only;
 use rustix::fs::{StatVfsMountFlags, statvfs};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
-use crate::nri::api::Mount;
-
 const RELEASES: &str = "releases";
 const CONTAINERS: &str = "containers";
 /// Occurs in neither a pod's UID nor a container's name.
 const SEPARATOR: char = '_';
-/// The parent of a pod's `emptyDir` volumes.
-const EMPTY_DIRS: &str = "kubernetes.io~empty-dir";
-/// Has an entry for each volume that a CSI driver assigns to Kata as a disk, named after its source in Base64.
-const DIRECT_VOLUMES: &str = "/run/kata-containers/shared/direct-volumes";
 
 /// The directory with the mounts.
 #[derive(Debug, Clone)]
@@ -60,22 +52,22 @@ impl ReadOnlyMounts {
         Ok(target.join(release.strip_prefix(releases)?))
     }
 
-    /// Replaces the source of each of a container's `mounts` that Kata would share read-only.
-    pub(crate) fn add_container(&self, container: &ContainerName, mounts: &mut [Mount]) -> anyhow::Result<()> {
+    /// Returns a read-only path to each of a container's `sources`.
+    pub(crate) fn add_container(&self, container: &ContainerName, sources: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
         let dir = self.container_dir(container);
         remove(&dir)?;
         create_dir(&dir)?;
         mount("tmpfs", &dir, "tmpfs", MountFlags::empty(), c"mode=0700")
             .with_context(|| format!("failed to mount a tmpfs on {}", dir.display()))?;
 
-        for (index, mount) in mounts.iter_mut().filter(|mount| is_read_only_share(mount)).enumerate() {
-            let target = dir.join(index.to_string()).join(mount.source.trim_start_matches('/'));
-            create_mount_point(Path::new(&mount.source), &target)?;
-            bind(Path::new(&mount.source), &target)?;
-
-            mount.source = target.display().to_string();
+        let mut targets = Vec::new();
+        for (index, source) in sources.iter().enumerate() {
+            let target = dir.join(index.to_string()).join(source.trim_start_matches('/'));
+            create_mount_point(Path::new(source), &target)?;
+            bind(Path::new(source), &target)?;
+            targets.push(target);
         }
-        Ok(())
+        Ok(targets)
     }
 
     /// Removes the mounts of a container. They would keep a volume mounted after the kubelet has released it.
@@ -113,30 +105,6 @@ impl ContainerName {
         let (uid, name) = text.split_once(SEPARATOR)?;
         Some(Self { uid: uid.to_owned(), name: name.to_owned() })
     }
-}
-
-/// Returns whether `mount` is read-only, and gives the guest files of the node through virtiofs. This follows
-/// `handler_volumes` in runtime-rs.
-fn is_read_only_share(mount: &Mount) -> bool {
-    if mount.kind != "bind" || !mount.options.iter().any(|option| option == "ro") {
-        return false;
-    }
-
-    let source = Path::new(&mount.source);
-    let destination = Path::new(&mount.destination);
-
-    // Kata looks these up in the guest.
-    let is_kernel_dir = source.starts_with("/proc") || source.starts_with("/sys");
-    let is_device = destination.starts_with("/dev") && destination.exists() && !destination.is_file();
-
-    // QEMU opens these read-only.
-    let is_block_device = source.metadata().is_ok_and(|metadata| metadata.file_type().is_block_device());
-    let is_direct_volume = Path::new(DIRECT_VOLUMES).join(URL_SAFE.encode(&mount.source)).exists();
-
-    // It holds only the pod's own data, and containers that share it need a single mount for their locks and sockets.
-    let is_empty_dir = source.parent().is_some_and(|parent| parent.ends_with(EMPTY_DIRS));
-
-    !(is_kernel_dir || is_device || is_block_device || is_direct_volume || is_empty_dir)
 }
 
 fn create_dir(dir: &Path) -> anyhow::Result<()> {
@@ -177,30 +145,6 @@ mod tests {
     use rustix::mount::{MountPropagationFlags, mount_bind, mount_change, mount_remount};
 
     use super::*;
-
-    fn read_only(source: &str, destination: &str) -> Mount {
-        let options = vec!["rbind".into(), "ro".into()];
-        Mount { destination: destination.into(), kind: "bind".into(), source: source.into(), options }
-    }
-
-    #[test]
-    fn selects_only_shares() {
-        let volumes = "/var/lib/kubelet/pods/1/volumes";
-        for (source, destination, expected) in [
-            ("/etc", "/host/etc", true),
-            ("/etc", "/dev/config", true),
-            ("/dev", "/host/dev", true),
-            (&format!("{volumes}/kubernetes.io~secret/key"), "/key", true),
-            (&format!("{volumes}/{EMPTY_DIRS}/logs"), "/logs", false),
-            ("/sys/fs/cgroup", "/cgroup", false),
-            ("/dev", "/dev", false),
-        ] {
-            assert_eq!(is_read_only_share(&read_only(source, destination)), expected, "{source} at {destination}");
-        }
-
-        assert!(!is_read_only_share(&Mount { options: vec!["rw".into()], ..read_only("/etc", "/host/etc") }));
-        assert!(!is_read_only_share(&Mount { kind: "ephemeral".into(), ..read_only("/etc", "/host/etc") }));
-    }
 
     /// Shares `source` as Kata does, and returns how a write from virtiofsd's mount namespace ends.
     fn write_as_guest(dir: &Path, source: &Path) -> Result<(), ErrorKind> {
@@ -249,11 +193,10 @@ mod tests {
         // The kubelet retries a container that has failed to start.
         let container = ContainerName { uid: "pod-1".into(), name: "app".into() };
         for _ in 0..2 {
-            let mut volumes = [read_only("/run/releases/1", "/dir"), read_only("/run/releases/1/file", "/file")];
-            mounts.add_container(&container, &mut volumes).unwrap();
+            let paths = mounts.add_container(&container, &["/run/releases/1", "/run/releases/1/file"]).unwrap();
 
-            assert_eq!(write_as_guest(dir, Path::new(&volumes[0].source)), Err(ErrorKind::ReadOnlyFilesystem));
-            assert_eq!(fs::write(&volumes[1].source, "").unwrap_err().kind(), ErrorKind::ReadOnlyFilesystem);
+            assert_eq!(write_as_guest(dir, &paths[0]), Err(ErrorKind::ReadOnlyFilesystem));
+            assert_eq!(fs::write(&paths[1], "").unwrap_err().kind(), ErrorKind::ReadOnlyFilesystem);
         }
 
         mounts.clear().unwrap();

@@ -19,6 +19,7 @@ mod connection;
 mod container;
 mod frame;
 mod pod;
+mod shares;
 mod socket_volume;
 mod vsock;
 
@@ -367,7 +368,7 @@ impl Plugin {
 
         let name = ContainerName { uid: uid.to_owned(), name: container.name.clone() };
         let read_only = self.read_only.clone();
-        let add = move || read_only.add_container(&name, &mut mounts).map(|()| mounts);
+        let add = move || shares::replace_sources(&read_only, &name, &mut mounts).map(|()| mounts);
         let mut mounts = spawn_blocking(|| host::run(add)).await???;
 
         mounts.retain(|mount| !container.mounts.contains(mount));
