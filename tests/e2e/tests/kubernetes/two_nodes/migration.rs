@@ -136,6 +136,8 @@ fn denies_new_calls(cluster: &Cluster) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Gives up in time for a retry. A connection that starts while kube-proxy is adding a Service's first endpoint can
+/// miss the translation, and then hangs for two minutes.
 fn fetch(cluster: &Cluster, namespace: &str, deployment: &str, url: &str) -> anyhow::Result<String> {
-    cluster.exec(namespace, &format!("deployment/{deployment}"), &format!("wget -q -O - '{url}'"))
+    cluster.exec(namespace, &format!("deployment/{deployment}"), &format!("timeout 20 wget -q -O - '{url}'"))
 }
