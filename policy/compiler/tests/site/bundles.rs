@@ -3,6 +3,7 @@
 use std::fs;
 
 use nova_audit::NetworkRecord;
+use nova_engine::decision::DecisionReason;
 use nova_engine::explain::{ForecastVerdict, explain, forecast};
 use nova_engine::path::CanonicalPath;
 use nova_engine::{Evaluator, LoadError, REGO};
@@ -70,6 +71,17 @@ fn foreign_policy_must_be_deterministic() {
         let result = foreign(&data(&[]), &[&format!("{} if {call}", constant("rule", "api"))]);
         assert!(matches!(result, Err(LoadError::Function(_))), "{call}: {result:?}");
     }
+}
+
+#[test]
+fn policy_panic_fails_only_its_call() {
+    // regorus panics if the second array is empty.
+    let condition = r#"object.subset(["v1"], regex.find_n("v1", input.path, -1))"#;
+    let policy = foreign(&data(&[]), &[&format!("{} if {condition}", constant("rule", "api"))]).unwrap();
+
+    let mut evaluator = Evaluator::new();
+    assert_eq!(evaluator.decide(&policy, &get("api.test", "/")).reason, DecisionReason::EngineError);
+    assert!(evaluator.decide(&policy, &get("api.test", "/v1")).allow);
 }
 
 #[test]

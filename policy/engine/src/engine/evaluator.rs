@@ -1,5 +1,7 @@
 //! Per-thread policy evaluator.
 
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
 use super::{EngineInstance, Policy};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::Input;
@@ -24,8 +26,8 @@ impl Evaluator {
         Self::default()
     }
 
-    /// Evaluates `input` with the bundle's policy and then its site modules. A failure or an invalid result is a denial
-    /// with [`DecisionReason::EngineError`].
+    /// Evaluates `input` with the bundle's policy and then its site modules. A failure, a panic or an invalid result is
+    /// a denial with [`DecisionReason::EngineError`].
     pub fn decide(&mut self, policy: &Policy, input: &Input) -> Decision {
         let rekeyed = with_full_name(policy, input);
         let input = rekeyed.as_ref().unwrap_or(input);
@@ -73,8 +75,8 @@ impl Evaluator {
             },
         };
 
-        // On failure the instance is dropped, because its state can no longer be trusted.
-        let result = evaluate(&mut *cached.instance)?;
+        // After a failure or a panic the instance is dropped, because its state can no longer be trusted.
+        let result = catch_unwind(AssertUnwindSafe(|| evaluate(&mut *cached.instance))).ok().flatten()?;
         self.cached = Some(cached);
         Some(result)
     }

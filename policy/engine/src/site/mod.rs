@@ -19,6 +19,7 @@ mod syntax;
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -126,16 +127,18 @@ impl SiteModule {
         self.engine.set_execution_timer_config(ExecutionTimerConfig { limit: Duration::ZERO, check_interval: steps });
         self.engine.set_input(input.clone());
 
-        let failure = match self.engine.eval_rule(DENY_RULE.to_owned()) {
-            Ok(Value::Set(messages)) if messages.is_empty() => return None,
-            Ok(Value::Set(messages)) => {
+        let outcome = catch_unwind(AssertUnwindSafe(|| self.engine.eval_rule(DENY_RULE.to_owned())));
+        let failure = match outcome {
+            Ok(Ok(Value::Set(messages))) if messages.is_empty() => return None,
+            Ok(Ok(Value::Set(messages))) => {
                 let messages: Vec<_> = messages.iter().take(MAX_MESSAGE_LEN).map(message_text).collect();
                 return Some(self.denial(DecisionReason::SiteDenied, &(messages.join("; ") + note)));
             }
-            Ok(_) => "`deny` is not a set".to_owned(),
+            Ok(Ok(_)) => "`deny` is not a set".to_owned(),
             // regorus keeps only the text of an error inside a function.
-            Err(error) if error.to_string().contains("exceeded time limit") => format!("more than {steps} steps"),
-            Err(error) => summarize(&error),
+            Ok(Err(error)) if error.to_string().contains("exceeded time limit") => format!("more than {steps} steps"),
+            Ok(Err(error)) => summarize(&error),
+            Err(_panic) => "regorus panicked; report this with the module".to_owned(),
         };
 
         // A clone has none of the state of the interrupted evaluation.
@@ -199,5 +202,27 @@ fn message_text(message: &Value) -> String {
     match message {
         Value::String(text) => text.to_string(),
         other => serde_json::to_string(other).unwrap_or_default(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn site_panic_fails_only_its_call() {
+        // This bypasses the checks, because no module that passes them is known to panic.
+        let text = "package nova.site\ndeny contains 1 if not object.subset([1], input.peer_dns)";
+        let engine = compile("a.rego", text, &parse("a.rego", text).unwrap()).unwrap();
+        let mut module = SiteModule { name: "a.rego".to_owned(), helpers: BTreeSet::new(), reads_mcp: false, engine };
+        let mut evaluate = |names: &[u8]| {
+            let input = serde_json::json!({"peer_dns": names}).into();
+            module.evaluate(&Interpretation { input, note: "" }, NonZeroU32::MAX)
+        };
+
+        let denial = evaluate(&[]).unwrap();
+        assert_eq!(denial.reason, DecisionReason::EngineError);
+        assert!(denial.site_message.unwrap().contains("panicked"));
+        assert_eq!(evaluate(&[1]), None);
     }
 }
