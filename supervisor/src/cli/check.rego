@@ -35,8 +35,37 @@ phases(call) := {call, object.union(pair, {"phase": "connect"})} if {
 
 requests(call) := {{"method": upper(method), "path": path} |
 	some method in {call.method, object.get(call, "method_override", call.method)}
-	some reading in ({call.path} | {other | other := call.readings[_][_]})
-	some path in {reading, decode(reading), simplify(reading), simplify(decode(reading)), decode(simplify(reading))}
+	some path in paths(call)
+}
+
+paths(call) := {path |
+	some reading in (({call.path} | {other | other := call.readings[_][_]}) | resolved(call))
+	some path in server_readings(reading)
+} | unresolved(call)
+
+server_readings(path) := {path, decode(path), simplify(path), simplify(decode(path)), decode(simplify(path))}
+
+# The further readings of a path that only `literal_paths` allows, before and after removing dot segments.
+unresolved(call) := {path |
+	call.readings.literal_paths
+	some start in {call.path, decode(call.path)}
+	some reading in server_readings(start)
+	some path in {reading, replace(reading, `\`, "/")}
+}
+
+resolved(call) := {resolve(path) | some path in unresolved(call)}
+
+# A segment remains unless a later `..` returns to a lower depth.
+resolve(path) := concat("/", array.concat(array.concat([""], kept), ending)) if {
+	segments := split(trim_prefix(path, "/"), "/")
+	steps := [object.get({".": 0, "..": -1}, trim_right(segment, " "), 1) | some segment in segments]
+	depths := [sum(array.slice(steps, 0, i + 1)) | some i, _ in steps]
+	kept := [segment |
+		some i, segment in segments
+		steps[i] == 1
+		min(array.slice(depths, i, count(depths))) == depths[i]
+	]
+	ending := ["" | steps[count(steps) - 1] < 1]
 }
 
 decode(path) := urlquery.decode(replace(path, "+", "%2B")) if {

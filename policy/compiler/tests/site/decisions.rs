@@ -5,16 +5,43 @@ use nova_engine::decision::Decision;
 use nova_engine::decision::DecisionReason::{EngineError, NeedsMcpMessage, Rule, SiteDenied};
 use nova_engine::explain::{ForecastVerdict, forecast};
 use nova_engine::input::{Input, McpMessage, Peer};
+use nova_engine::path::CanonicalPath;
 use nova_engine::query::Query;
 use nova_engine::site::MAX_MESSAGE_LEN;
 use nova_engine::{Evaluator, Policy};
 use nova_policy::publish::EngineKind;
 use nova_proto::ids::SpiffeId;
+use serde_json::json;
 
-use super::{DENY_ADMIN, DENY_ALL, data, get, host, path, policy, publish};
+use super::{DENY_ADMIN, DENY_ALL, data, get, host, module, opa_eval, path, policy, publish};
+
+const DENY_RESOLVED: &str = r#"deny contains 1 if input.path in {"/a/admin", "/dir/"}"#;
+const DENIED_LITERAL_PATHS: &[&str] = &[
+    "/a/./admin",
+    "/a/b/../admin",
+    "/../../a/admin",
+    "/dir/b/..",
+    "/a/b/%2e%2E/admin",
+    "/a/b/%252e%252e/admin",
+    "/a/b/..;v=1/admin",
+    "/a/b/..%20/admin",
+    "/a/b%2F..%2Fadmin",
+    "/a/b%2Fc/../admin",
+    "/a/b/../../a%2Fadmin",
+    "/a/b//../admin",
+    "/a//../admin",
+    "/a/.//admin",
+    "/a%5Cadmin",
+    "/a/./%2561dmin",
+];
+const ALLOWED_LITERAL_PATHS: &[&str] = &["/a/b/./admin", "/a/../admin"];
 
 fn decide(policy: &Policy, input: &Input) -> Decision {
     Evaluator::new().decide(policy, input)
+}
+
+fn get_literal(target: &str) -> Input {
+    get("store.test", "/").request("GET", &CanonicalPath::literal(target.as_bytes()).unwrap())
 }
 
 #[test]
@@ -86,6 +113,32 @@ fn site_sees_each_reading_of_a_path() {
     {
         let policy = policy(&[&format!("deny contains 1 if input.path == \"{denied}\"")]);
         assert_eq!(decide(&policy, &get("a", sent)).reason, SiteDenied, "{sent}");
+    }
+}
+
+#[test]
+fn site_sees_resolved_literal_path() {
+    let policy = policy(&[DENY_RESOLVED]);
+    let reason = |target| decide(&policy, &get_literal(target)).reason;
+
+    for target in DENIED_LITERAL_PATHS {
+        assert_eq!(reason(target), SiteDenied, "{target}");
+    }
+    for target in ALLOWED_LITERAL_PATHS {
+        assert_eq!(reason(target), Rule, "{target}");
+    }
+}
+
+#[test]
+#[ignore = "needs interop tools (OPA)"]
+fn audit_check_resolves_literal_path() {
+    let check = include_str!("../../../../supervisor/src/cli/check.rego");
+    let query = r#"[data.audit.narrow(call, {"allow": true, "rule_id": ""}).allow | some call in input]"#;
+
+    for (targets, is_allowed) in [(DENIED_LITERAL_PATHS, false), (ALLOWED_LITERAL_PATHS, true)] {
+        let calls: Vec<_> = targets.iter().copied().map(get_literal).collect();
+        let verdicts = opa_eval(&[check, &module(DENY_RESOLVED)], &json!(calls), query);
+        assert_eq!(verdicts, json!(vec![is_allowed; targets.len()]));
     }
 }
 

@@ -6,6 +6,8 @@ mod checks;
 mod decisions;
 
 use std::collections::BTreeMap;
+use std::fs;
+use std::process::Command;
 
 use nova_bundle::{Claims, KeyPair, SigningKey};
 use nova_engine::data::NodeData;
@@ -15,7 +17,8 @@ use nova_engine::{LoadError, Policy};
 use nova_model::host::Host;
 use nova_policy::compile::{CompileOptions, SourceText, compile_texts};
 use nova_policy::publish::{EngineKind, PublishOptions, build_tested_bundle};
-use serde_json::json;
+use nova_testkit::programs::installed;
+use serde_json::{Value, json};
 
 const DENY_ALL: &str = r#"deny contains "closed" if input.direction"#;
 const DENY_ADMIN: &str = r#"deny contains "no admin" if glob.match("/admin/**", ["/"], input.path)"#;
@@ -33,6 +36,7 @@ const RULES: &str = "
 - {id: a, tenant: t, from: {workload: x}, to: {workload: a, port: web, aliases: [a, other.test]}}
 - {id: canary, tenant: t, from: {labels: {track: canary}}, to: {external: canary.test, port: 443}}
 - {id: api, tenant: t, from: {workload: x}, to: {external: api.test, port: 443}, http: {methods: [GET]}}
+- {id: store, tenant: t, from: {workload: x}, to: {external: store.test, port: 443}, http: {literal_paths: true}}
 - {id: plain, tenant: t, from: {workload: x}, to: {external: '*', port: 80}}
 - {id: web, tenant: t, from: {workload: x}, to: {external: web.test, port: 8080}, http: {methods: ['*'], paths: ['/**']}, tls: none}
 - {id: trial, tenant: t, from: {workload: x}, to: {external: trial.test, port: 443}, http: {paths: [/a]}, audit: true}
@@ -77,6 +81,25 @@ fn foreign(data: &NodeData, modules: &[&str]) -> Result<Policy, LoadError> {
 
     let bundle = nova_bundle::build(&files, &key(), &Claims::default()).unwrap();
     Policy::load(nova_engine::dangerous_unverified(&bundle).unwrap())
+}
+
+/// Returns OPA's result for `query`, or null if it is undefined or a conflict.
+fn opa_eval(modules: &[&str], input: &Value, query: &str) -> Value {
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = Command::new(installed("opa"));
+    command.current_dir(&dir).args(["eval", "--input", "input.json", query]);
+
+    fs::write(dir.path().join("input.json"), input.to_string()).unwrap();
+    for (index, text) in modules.iter().enumerate() {
+        let name = format!("{index}.rego");
+        fs::write(dir.path().join(&name), text).unwrap();
+        command.args(["--data", &name]);
+    }
+
+    let output: Value = serde_json::from_slice(&command.output().unwrap().stdout).unwrap();
+    let error = &output["errors"][0];
+    assert!(error.is_null() || error["code"] == "eval_conflict_error", "{modules:?}: {error}");
+    output["result"][0]["expressions"][0]["value"].clone()
 }
 
 fn key() -> SigningKey {

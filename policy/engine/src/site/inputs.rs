@@ -14,6 +14,7 @@ use serde_json::json;
 use crate::data::{EgressTarget, NodeData};
 use crate::decision::Decision;
 use crate::input::Input;
+use crate::path::Ambiguity;
 use crate::transport;
 
 pub(super) struct Interpretation {
@@ -52,7 +53,10 @@ fn other_readings(input: &Input, mut fields: serde_json::Value) -> Vec<Interpret
     let Some((sent_method, sent_path)) = input.method().zip(input.path()) else { return Vec::new() };
     let methods: BTreeSet<_> =
         input.method_override().into_iter().chain([sent_method]).map(str::to_uppercase).collect();
-    let paths: BTreeSet<_> = input.alternate_paths().chain([sent_path]).flat_map(server_readings).collect();
+    let mut paths: BTreeSet<_> = input.alternate_paths().chain([sent_path]).flat_map(server_readings).collect();
+    if Ambiguity::Literal.is_in(sent_path) {
+        paths.extend(literal_readings(sent_path));
+    }
 
     let mut readings = Vec::new();
     for method in &methods {
@@ -71,6 +75,41 @@ fn server_readings(path: &str) -> [String; 5] {
     let decoded = decode(path);
     let simplified = simplify(path);
     [path.to_owned(), simplify(&decoded), decode(&simplified), decoded, simplified]
+}
+
+/// Returns the readings of a path that only `literal_paths` allows. A tenant can set that option for any server, also
+/// for one that decodes twice, takes a backslash for a slash, or resolves dot segments between its other steps.
+fn literal_readings(path: &str) -> BTreeSet<String> {
+    let mut unresolved = BTreeSet::new();
+    for reading in [path, &decode(path)].into_iter().flat_map(server_readings) {
+        unresolved.insert(reading.replace('\\', "/"));
+        unresolved.insert(reading);
+    }
+
+    let resolved: BTreeSet<_> = unresolved.iter().map(|reading| resolve(reading)).collect();
+    unresolved.extend(resolved.iter().flat_map(|reading| server_readings(reading)));
+    unresolved
+}
+
+/// Removes dot segments as in RFC 3986, section 5.2.4. Some servers also ignore spaces after the dots.
+fn resolve(path: &str) -> String {
+    let mut kept = Vec::new();
+    let mut ends_with_dots = false;
+
+    for segment in path.split('/').skip(1) {
+        let name = segment.trim_end_matches(' ');
+        ends_with_dots = matches!(name, "." | "..");
+        if name == ".." {
+            kept.pop();
+        } else if name != "." {
+            kept.push(segment);
+        }
+    }
+
+    if ends_with_dots {
+        kept.push("");
+    }
+    format!("/{}", kept.join("/"))
 }
 
 fn decode(path: &str) -> String {
