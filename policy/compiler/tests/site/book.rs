@@ -54,6 +54,13 @@ fn reference_lists_every_input_field() {
 }
 
 #[test]
+fn reference_lists_every_builtin() {
+    for name in nova_engine::BUILT_INS {
+        assert!(REFERENCE.contains(&format!("`{name}`")), "{name}");
+    }
+}
+
+#[test]
 #[ignore = "needs interop tools (OPA)"]
 fn site_cases_hold_in_opa() {
     let dir = fixture();

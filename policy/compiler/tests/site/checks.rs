@@ -69,15 +69,60 @@ fn site_explains_refused_builtins() {
         ("time.now_ns()", "decisions are cached"),
         ("print(1)", "it would write"),
         ("http.send({})", "a decision cannot wait"),
-        (r#"yaml.unmarshal("")"#, "it would add a large parser"),
         (r#"crypto.sha256("")"#, "regorus has no cryptography"),
-        ("numbers.range(1, 2)", "its result can exhaust"),
-        (r#"regex.template_match("", "", "{", "}")"#, "it matches less"),
-        ("starts_with(1, 2)", "regorus has no such"),
+        (r#"glob.match("", [], "")"#, "it matches other strings"),
+        (r#"units.parse_bytes("")"#, "regorus parses numbers"),
+        ("numbers.range(1, 2)", "it is not among"),
+        ("object.subset([1], [])", "it is not among"),
+        ("starts_with(1, 2)", "it is not among"),
     ] {
         let (name, _) = call.split_once('(').unwrap();
         let rules = format!("deny contains 1 if every x in [1] {{ x == {call} }}");
         assert_rejected(&module(&rules), &format!("{name} is not available: {cause}"));
+    }
+}
+
+#[test]
+fn site_bounds_cost_of_builtins() {
+    for (call, expected) in [
+        (r#"concat(input.path, split(input.path, ""))"#, "argument 1 of concat must be a string literal"),
+        (r#"replace(input.path, "", input.path)"#, "argument 3 of replace"),
+        ("trim(input.path, input.path)", "argument 2 of trim"),
+        (r#"regex.match(input.path, "")"#, "argument 1 of regex.match"),
+        ("sprintf(input.path, [1])", "argument 1 of sprintf"),
+        (r#"sprintf("%%%999999999d", [1])"#, "use only %s"),
+    ] {
+        assert_rejected(&module(&format!("deny contains {call}")), expected);
+    }
+}
+
+#[test]
+fn site_rejects_divergent_regex() {
+    for (pattern, syntax) in [
+        ("[a&&b]", "&&"),
+        ("[a-z--b]", "--"),
+        ("[]a~~b]", "~~"),
+        ("[[a]]", "["),
+        (r"\<a", r"\<"),
+        (r"\p{Greek}", r"\p"),
+        ("(?ix)a b", "(?ix)"),
+        ("a{1, 2}", "{1, 2}"),
+        ("a{2}{3}", "{3}"),
+    ] {
+        let rules = format!("deny contains 1 if regex.match(`{pattern}`, input.path)");
+        assert_rejected(&module(&rules), &format!("regorus reads `{syntax}`"));
+    }
+}
+
+#[test]
+fn site_rejects_object_patterns() {
+    for body in [
+        r#"{"phase": _} := input"#,
+        r#"input = {"phase": _}"#,
+        r#"some [{"phase": _}] in [[input]]"#,
+        r#"{input}[{"phase": _}]"#,
+    ] {
+        assert_rejected(&module(&format!("deny contains 1 if {{ {body} }}")), "object pattern");
     }
 }
 

@@ -8,7 +8,7 @@ use nova_engine::input::{Input, McpMessage, Peer};
 use nova_engine::path::CanonicalPath;
 use nova_engine::query::Query;
 use nova_engine::site::MAX_MESSAGE_LEN;
-use nova_engine::{Evaluator, Policy};
+use nova_engine::{BUILT_INS, Evaluator, Policy};
 use nova_policy::publish::EngineKind;
 use nova_proto::ids::SpiffeId;
 use serde_json::json;
@@ -169,18 +169,24 @@ fn site_agrees_with_opa() {
 }
 
 #[test]
+fn every_builtin_is_compared_with_opa() {
+    for name in BUILT_INS {
+        assert!(include_str!("opa_cases.rego").contains(&format!("\n\t[{name}(")), "add {name} to `results`");
+    }
+}
+
+#[test]
 fn site_error_denies() {
     let bad = get("api.test", &"/b".repeat(200));
     let runaway =
         r#"parts := split(input.path, "/"); some a in parts; some b in parts; some c in parts; [a, b, c] == []"#;
 
     for (helpers, condition, expected) in [
-        ("", "to_number(input.path) > 1", "line 3: could not parse"),
-        ("f(x) if to_number(x) > 1", "f(input.path)", "could not parse"),
+        ("", "count(input.dest_port) > 1", "line 3: `count` requires"),
+        ("f(x) if count(x) > 1", "f(input.dest_port)", "`count` requires"),
         ("", r#"count([1 | net.cidr_contains("10.0.0.0/8", input.dest_host)]) > 0"#, "IP address"),
         ("", "1 / (input.dest_port - 443) == 1", "zero"),
         ("v := 1 if input.path\nv := 2 if input.method", "v == 3", "line"),
-        ("", r#"glob.match("[a", [], input.path)"#, "valid pattern"),
         ("", runaway, "50000 steps"),
     ] {
         let policy = policy(&[&format!("{helpers}\ndeny contains 1 if {{ input.path != \"/\"; {condition} }}")]);

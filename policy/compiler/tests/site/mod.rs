@@ -21,7 +21,7 @@ use nova_testkit::programs::installed;
 use serde_json::{Value, json};
 
 const DENY_ALL: &str = r#"deny contains "closed" if input.direction"#;
-const DENY_ADMIN: &str = r#"deny contains "no admin" if glob.match("/admin/**", ["/"], input.path)"#;
+const DENY_ADMIN: &str = r#"deny contains "no admin" if startswith(input.path, "/admin/")"#;
 
 const WORKLOADS: &str = "
 trust_domain: n

@@ -1,12 +1,9 @@
-//! The built-in functions that a bundle may not call, and why.
+//! Explains why a built-in function is [not available](super::subset::BUILT_INS).
 
 use thiserror::Error;
 
 /// The built-ins that regorus provides in every build, but whose result does not follow from their arguments alone.
 const IMPURE: [&str; 2] = ["print", "rand.intn"];
-/// The built-ins for which a short argument can ask for gigabytes, in a single step of the evaluation.
-const UNBOUNDED: [&str; 5] =
-    ["bits.lsh", "graph.reachable_paths", "net.cidr_expand", "numbers.range", "numbers.range_step"];
 
 /// A call of a function that a node does not run.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -18,11 +15,6 @@ pub struct RefusedFunctionError {
 /// Returns whether no policy may call the built-in `name`, although regorus has it.
 pub(crate) fn is_impure(name: &str) -> bool {
     IMPURE.contains(&name)
-}
-
-/// Returns whether a site module may not call the built-in `name`, although other Rego may.
-pub(crate) fn is_refused_in_site(name: &str) -> bool {
-    UNBOUNDED.contains(&name) || name == "regex.template_match"
 }
 
 /// Returns the cause and the remedy.
@@ -41,15 +33,14 @@ fn explain(name: &str) -> &'static str {
         ("http.send" | "net.lookup_ip_addr", _) => {
             "a decision cannot wait for the network; fetch the values beforehand, and write them into the policy"
         }
-        ("json.match_schema" | "json.verify_schema", _) | (_, "time" | "uuid" | "yaml") => {
-            "it would add a large parser to the process that holds the keys; use regex.match, or write the parsed \
-             value into the policy"
-        }
         (_, "crypto" | "io") => "regorus has no cryptography; read the verified input.peer and input.jwt instead",
-        ("regex.template_match", _) => "it matches less in regorus than in OPA; use regex.match",
-        _ if UNBOUNDED.contains(&name) => {
-            "its result can exhaust the supervisor's memory; use a comparison, net.cidr_contains or graph.reachable"
+        (_, "glob" | "regex") => "it matches other strings in regorus than in OPA; use regex.match",
+        ("to_number", _) | (_, "units") => {
+            "regorus parses numbers unlike OPA, and a short one can take seconds; match the digits with regex.match"
         }
-        _ => "regorus has no such built-in; check the spelling, or define the function in the same file",
+        _ => {
+            "it is not among the built-ins that nova tests against OPA; check the spelling, use one from the reference \
+             page \"Rego\", or define the function yourself"
+        }
     }
 }

@@ -2,11 +2,14 @@
 
 mod builtins;
 mod complexity;
+pub(crate) mod regex;
+pub(crate) mod subset;
+pub(crate) mod syntax;
 
 use nova_bundle::{BundleError, Manifest, VerifiedBundle};
 
 pub use self::builtins::RefusedFunctionError;
-pub(crate) use self::builtins::{is_impure, is_refused_in_site};
+pub(crate) use self::builtins::is_impure;
 pub(crate) use self::complexity::ComplexityBudget;
 use crate::data::SiteSources;
 use crate::{REGO, WASM, WASM_FILE};

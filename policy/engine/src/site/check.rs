@@ -3,14 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use regorus::Value;
-use regorus::unstable::{BUILTINS, Expr, Module, Ref, Span};
+use regorus::unstable::{Expr, Module, Ref, Span};
 
 use super::error::{SiteModuleError, SiteProblem};
-use super::regex::{pattern_position, with_ascii_classes};
-use super::syntax::{Definition, DefinitionKind, components, input_field, root, variable};
 use crate::input::Input;
-use crate::modules::{RefusedFunctionError, SITE_PACKAGE, is_impure, is_refused_in_site};
+use crate::modules::SITE_PACKAGE;
+use crate::modules::subset::{self, SubsetError};
+use crate::modules::syntax::{Definition, DefinitionKind, components, input_field, root, variable};
 
 const DENY: &str = "deny";
 /// Maximum length of a chain of rules and functions. The interpreter recurses on the stack, without a limit of its own.
@@ -56,6 +55,9 @@ fn check_definition(definition: &Definition<'_>, functions: &BTreeSet<String>) -
     if let Some(modifier) = definition.modifiers.first() {
         return Err(error_at(modifier, SiteProblem::With));
     }
+    if let Some(pattern) = definition.object_patterns.first() {
+        return Err(error_at(pattern, SubsetError::ObjectPattern.into()));
+    }
 
     for expression in &definition.expressions {
         let result = match expression {
@@ -82,27 +84,7 @@ fn check_call(function: &Ref<Expr>, arguments: &[Ref<Expr>], functions: &BTreeSe
         return Ok(());
     }
 
-    let is_refused = is_impure(&name) || is_refused_in_site(&name);
-    let arity = match BUILTINS.get(name.as_str()) {
-        Some((_, arity)) if !is_refused => usize::from(*arity),
-        _ => return Err(SiteProblem::Function(RefusedFunctionError { name })),
-    };
-
-    // A further argument receives the result.
-    if !(arity..=arity + 1).contains(&arguments.len()) {
-        return Err(SiteProblem::Arguments(name, arity));
-    }
-
-    let pattern = pattern_position(&name).and_then(|position| arguments.get(position));
-    if pattern.is_some_and(is_invalid_regex) { Err(SiteProblem::Regex) } else { Ok(()) }
-}
-
-/// Tries a literal pattern, because regorus limits the size of compiled patterns and `opa test` does not.
-fn is_invalid_regex(pattern: &Ref<Expr>) -> bool {
-    let (Expr::String { span, value, .. } | Expr::RawString { span, value, .. }) = &**pattern else { return false };
-    let Some((regex_match, _)) = BUILTINS.get("regex.match") else { return false };
-
-    regex_match(span, &[pattern.clone(), pattern.clone()], &[with_ascii_classes(value), Value::from("")], true).is_err()
+    Ok(subset::check_call(&name, arguments)?)
 }
 
 /// Checks that `deny` uses every definition, and that no chain of them is too long. A cycle is an endless chain.

@@ -2,7 +2,7 @@
 
 use thiserror::Error;
 
-use crate::modules::RefusedFunctionError;
+use crate::modules::subset::SubsetError;
 
 /// An invalid site module.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -43,15 +43,9 @@ pub enum SiteProblem {
     /// No input has this field.
     #[error("input.{0} never exists; the reference page \"Rego\" lists the fields")]
     UnknownField(String),
-    /// The module calls an unknown or refused function.
+    /// The module uses a built-in or a form that a node does not evaluate as OPA does.
     #[error(transparent)]
-    Function(RefusedFunctionError),
-    /// A built-in has another number of arguments.
-    #[error("{0} has the wrong number of arguments; pass {1}")]
-    Arguments(String, usize),
-    /// A literal regular expression does not compile.
-    #[error("the regular expression is invalid or too large; correct it, or replace a long repetition with `count`")]
-    Regex,
+    Subset(#[from] SubsetError),
     /// The rules depend on each other in a cycle, or in a longer chain than this.
     #[error("its rules are recursive, or more than {0} levels deep; flatten them")]
     Depth(usize),

@@ -11,11 +11,8 @@
 
 mod check;
 mod error;
-mod glob;
 mod inputs;
 mod negation;
-mod regex;
-mod syntax;
 
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
@@ -25,7 +22,7 @@ use std::time::Duration;
 
 use nova_daemon::terminal::escape;
 use regorus::Value;
-use regorus::unstable::{BUILTINS, Module, Parser, Source};
+use regorus::unstable::{Module, Parser, Source};
 use regorus::utils::limits::ExecutionTimerConfig;
 
 pub use self::error::{SiteModuleError, SiteProblem};
@@ -33,7 +30,7 @@ use self::inputs::Interpretation;
 use crate::data::{NodeData, SiteSources};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::{Input, McpMessage};
-use crate::modules::{ComplexityBudget, summarize};
+use crate::modules::{ComplexityBudget, regex, summarize};
 pub use crate::modules::{MAX_SITE_MODULES, SITE_DIR};
 
 /// Maximum size of a site module, in bytes.
@@ -171,18 +168,9 @@ fn compile(name: &str, text: &str, module: &Module) -> Result<regorus::Engine, S
     engine.set_strict_builtin_errors(true);
     engine.add_policy(name.to_owned(), negation::rewrite(text, module)).map_err(syntax_error)?;
 
-    let location = &module.package.refr;
-    for (&function, &builtin) in BUILTINS.iter() {
-        let extension = match regex::pattern_position(function) {
-            Some(position) => regex::extension(builtin, position, location),
-            None if function == "glob.match" => glob::extension(location),
-            None => continue,
-        };
-
-        let (_, arity) = builtin;
-        engine.add_extension(function.to_owned(), arity, extension).map_err(syntax_error)?;
-    }
-
+    engine
+        .add_extension("regex.match".to_owned(), 2, regex::ascii_match(&module.package.refr))
+        .map_err(syntax_error)?;
     engine.compile_with_entrypoint(&DENY_RULE.into()).map_err(syntax_error)?;
     Ok(engine)
 }

@@ -5,7 +5,7 @@
 
 use regorus::unstable::{BoolOp, Expr, Module};
 
-use super::syntax::{Definition, Negation, variable};
+use crate::modules::syntax::{Definition, Negation, variable};
 
 struct Insertion {
     offset: usize,

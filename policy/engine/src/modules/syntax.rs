@@ -5,27 +5,29 @@ use std::collections::BTreeSet;
 use regorus::unstable::{AssignOp, Expr, Literal, Parser, Query, Ref, Rule, RuleHead, Span};
 
 /// One definition of a rule or a function.
-pub(super) struct Definition<'m> {
+pub(crate) struct Definition<'m> {
     /// The reference that it defines.
-    pub(super) head: &'m Ref<Expr>,
+    pub(crate) head: &'m Ref<Expr>,
     /// All other expressions at any depth, except for the names of called functions.
-    pub(super) expressions: Vec<&'m Expr>,
+    pub(crate) expressions: Vec<&'m Expr>,
     /// The variables that it declares, which hide rules of the same name.
-    pub(super) locals: BTreeSet<&'m str>,
+    pub(crate) locals: BTreeSet<&'m str>,
     /// Its `with` modifiers.
-    pub(super) modifiers: Vec<&'m Span>,
-    pub(super) negations: Vec<Negation<'m>>,
-    pub(super) kind: DefinitionKind,
+    pub(crate) modifiers: Vec<&'m Span>,
+    /// The objects that it matches values against.
+    pub(crate) object_patterns: Vec<&'m Span>,
+    pub(crate) negations: Vec<Negation<'m>>,
+    pub(crate) kind: DefinitionKind,
 }
 
 /// A statement `not EXPRESSION`.
-pub(super) struct Negation<'m> {
-    pub(super) span: &'m Span,
-    pub(super) expression: &'m Expr,
+pub(crate) struct Negation<'m> {
+    pub(crate) span: &'m Span,
+    pub(crate) expression: &'m Expr,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum DefinitionKind {
+pub(crate) enum DefinitionKind {
     /// A rule with `contains`.
     Set,
     Function,
@@ -33,7 +35,7 @@ pub(super) enum DefinitionKind {
 }
 
 impl<'m> Definition<'m> {
-    pub(super) fn new(rule: &'m Rule) -> Self {
+    pub(crate) fn new(rule: &'m Rule) -> Self {
         match rule {
             Rule::Default { refr, args, value, .. } => {
                 let kind = if args.is_empty() { DefinitionKind::Value } else { DefinitionKind::Function };
@@ -53,7 +55,7 @@ impl<'m> Definition<'m> {
     }
 
     /// Returns the first part of the head, such as `a` for `a.b[c]`.
-    pub(super) fn name(&self) -> &'m str {
+    pub(crate) fn name(&self) -> &'m str {
         root(self.head)
     }
 
@@ -81,6 +83,7 @@ impl<'m> Definition<'m> {
             expressions: Vec::new(),
             locals: BTreeSet::new(),
             modifiers: Vec::new(),
+            object_patterns: Vec::new(),
             negations: Vec::new(),
             kind,
         }
@@ -123,8 +126,19 @@ impl<'m> Definition<'m> {
 
     fn declare(&mut self, patterns: impl IntoIterator<Item = &'m Ref<Expr>>) {
         let start = self.expressions.len();
-        self.visit_all(patterns);
+        for pattern in patterns {
+            self.find_object_patterns(pattern);
+            self.visit(pattern);
+        }
         self.locals.extend(self.expressions.iter().skip(start).copied().filter_map(variable));
+    }
+
+    fn find_object_patterns(&mut self, pattern: &'m Expr) {
+        match pattern {
+            Expr::Object { span, .. } => self.object_patterns.push(span),
+            Expr::Array { items, .. } => items.iter().for_each(|item| self.find_object_patterns(item)),
+            _ => {}
+        }
     }
 
     fn visit_all(&mut self, expressions: impl IntoIterator<Item = &'m Ref<Expr>>) {
@@ -160,23 +174,36 @@ impl<'m> Definition<'m> {
                 self.declare([lhs]);
                 self.visit(rhs);
             }
-            Expr::RefBrack { refr: lhs, index: rhs, .. }
-            | Expr::BinExpr { lhs, rhs, .. }
-            | Expr::BoolExpr { lhs, rhs, .. }
-            | Expr::ArithExpr { lhs, rhs, .. }
-            | Expr::AssignExpr { lhs, rhs, .. } => self.visit_all([lhs, rhs]),
+            Expr::AssignExpr { lhs, rhs, .. } => {
+                self.find_object_patterns(lhs);
+                self.find_object_patterns(rhs);
+                self.visit_all([lhs, rhs]);
+            }
+            Expr::RefBrack { refr, index, .. } => {
+                self.find_object_patterns(index);
+                self.visit_all([refr, index]);
+            }
+            Expr::BinExpr { lhs, rhs, .. } | Expr::BoolExpr { lhs, rhs, .. } | Expr::ArithExpr { lhs, rhs, .. } => {
+                self.visit_all([lhs, rhs]);
+            }
             Expr::Membership { key, value, collection, .. } => self.visit_all(key.iter().chain([value, collection])),
         }
     }
 }
 
 /// Returns the name of a plain variable.
-pub(super) fn variable(expression: &Expr) -> Option<&str> {
+pub(crate) fn variable(expression: &Expr) -> Option<&str> {
     if let Expr::Var { span, .. } = expression { Some(span.text()) } else { None }
 }
 
+/// Returns the value of a quoted or raw string.
+pub(crate) fn string_literal(expression: &Expr) -> Option<&str> {
+    let (Expr::String { value, .. } | Expr::RawString { value, .. }) = expression else { return None };
+    value.as_string().ok().map(|text| &**text)
+}
+
 /// Returns the variable with which a reference starts, or an empty string.
-pub(super) fn root(reference: &Expr) -> &str {
+pub(crate) fn root(reference: &Expr) -> &str {
     match reference {
         Expr::RefDot { refr, .. } | Expr::RefBrack { refr, .. } => root(refr),
         other => variable(other).unwrap_or_default(),
@@ -184,13 +211,13 @@ pub(super) fn root(reference: &Expr) -> &str {
 }
 
 /// Returns the parts of a reference, or none if it is computed.
-pub(super) fn components(reference: &Ref<Expr>) -> Vec<String> {
+pub(crate) fn components(reference: &Ref<Expr>) -> Vec<String> {
     let spans = Parser::get_path_ref_components(reference).unwrap_or_default();
     spans.iter().map(|span| span.text().to_owned()).collect()
 }
 
 /// Returns `NAME` for the expressions `input.NAME` and `input["NAME"]`.
-pub(super) fn input_field(expression: &Expr) -> Option<&str> {
+pub(crate) fn input_field(expression: &Expr) -> Option<&str> {
     let (object, field) = match expression {
         Expr::RefDot { refr, field: (field, _), .. } => (refr, field),
         Expr::RefBrack { refr, index, .. } if matches!(**index, Expr::String { .. }) => (refr, index.span()),

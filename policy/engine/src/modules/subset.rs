@@ -1,0 +1,119 @@
+//! The subset of Rego that regorus evaluates as OPA does, at a cost that a client cannot multiply.
+//!
+//! A difference from OPA is rejected here, rather than emulated.
+
+use regorus::unstable::{BUILTINS, Expr, Ref};
+use thiserror::Error;
+
+use super::builtins::RefusedFunctionError;
+use super::regex;
+use super::syntax::string_literal;
+
+/// The available built-ins. The tests compare each with OPA, and none takes more than O(n log n) time and O(n) memory
+/// in the size of its computed arguments.
+///
+/// This includes every built-in that a release of nova has used in its own policy.
+pub const BUILT_INS: [&str; 24] = [
+    "array.concat",
+    "array.slice",
+    "concat",
+    "contains",
+    "count",
+    "endswith",
+    "format_int",
+    "lower",
+    "max",
+    "min",
+    "net.cidr_contains",
+    "net.cidr_is_valid",
+    "object.get",
+    "object.keys",
+    "regex.match",
+    "replace",
+    "sort",
+    "split",
+    "sprintf",
+    "startswith",
+    "substring",
+    "trim",
+    "trim_prefix",
+    "trim_suffix",
+];
+
+/// A form that is outside the subset.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum SubsetError {
+    /// The function is unknown, or is not an available built-in.
+    #[error(transparent)]
+    Function(RefusedFunctionError),
+    /// A built-in has another number of arguments.
+    #[error("{0} has the wrong number of arguments; pass {1}")]
+    Arguments(String, usize),
+    /// The argument at this position, counted from 1, is computed.
+    #[error("argument {1} of {0} must be a string literal, which limits its cost; write the string in the call")]
+    ComputedArgument(String, usize),
+    /// The format of `sprintf` has a width, a flag or another verb.
+    #[error("the format of sprintf has a verb that regorus prints unlike OPA; use only %s, %d, %v and %%")]
+    Format,
+    /// A regular expression does not compile.
+    #[error("the regular expression is invalid or too large; correct it, or replace a long repetition with `count`")]
+    Regex,
+    /// A regular expression has this text, whose meaning differs from OPA's.
+    #[error("regorus reads `{0}` in the regular expression unlike OPA; escape its special characters, or remove it")]
+    RegexSyntax(String),
+    /// An object is matched against a pattern.
+    #[error(
+        "in regorus, an object pattern also matches objects with more keys; assign with `:=`, compare with `==` or \
+         `in`, and read fields as `item.key`"
+    )]
+    ObjectPattern,
+}
+
+/// Checks a call of the function `name`, which the Rego does not define itself.
+pub(crate) fn check_call(name: &str, arguments: &[Ref<Expr>]) -> Result<(), SubsetError> {
+    let arity = match BUILTINS.get(name) {
+        Some((_, arity)) if BUILT_INS.contains(&name) => usize::from(*arity),
+        _ => return Err(SubsetError::Function(RefusedFunctionError { name: name.to_owned() })),
+    };
+
+    // A further argument receives the result.
+    if !(arity..=arity + 1).contains(&arguments.len()) {
+        return Err(SubsetError::Arguments(name.to_owned(), arity));
+    }
+
+    let Some(position) = literal_position(name) else { return Ok(()) };
+    let argument = &arguments[position];
+    let text = string_literal(argument).ok_or_else(|| SubsetError::ComputedArgument(name.to_owned(), position + 1))?;
+
+    match name {
+        "regex.match" => check_regex(text, argument),
+        "sprintf" if !is_plain_format(text) => Err(SubsetError::Format),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the position of the argument whose size multiplies the cost of the built-in `name`.
+fn literal_position(name: &str) -> Option<usize> {
+    match name {
+        "concat" | "regex.match" | "sprintf" => Some(0),
+        "trim" => Some(1),
+        "replace" => Some(2),
+        _ => None,
+    }
+}
+
+fn check_regex(pattern: &str, location: &Ref<Expr>) -> Result<(), SubsetError> {
+    // regorus limits the size of compiled patterns, and `opa test` does not.
+    if !regex::compiles(pattern, location) {
+        return Err(SubsetError::Regex);
+    }
+
+    match regex::find_divergent_syntax(pattern) {
+        Some(syntax) => Err(SubsetError::RegexSyntax(syntax.to_owned())),
+        None => Ok(()),
+    }
+}
+
+fn is_plain_format(format: &str) -> bool {
+    format.replace("%%", "").split('%').skip(1).all(|rest| rest.starts_with(['s', 'd', 'v']))
+}
