@@ -4,6 +4,7 @@ mod book;
 mod bundles;
 mod checks;
 mod decisions;
+mod foreign;
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -236,7 +236,8 @@ impl Policy {
             Some(wasm) => Box::new(wasm::WasmEngine::new(wasm, bundle.manifest(), text)?),
             #[cfg(not(feature = "wasm"))]
             Some(_) => return Err(LoadError::WasmUnsupported),
-            None => Box::new(rego::RegoEngine::new(&modules, &text)?),
+            None if modules::is_built_in(&modules) => Box::new(RegoEngine::new(&modules, &text)?),
+            None => Box::new(RegoEngine::foreign(&modules, &text)?),
         };
 
         let literals = is_built_in.then(|| Arc::new(LiteralIndex::new(&data)));

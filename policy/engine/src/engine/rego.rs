@@ -4,6 +4,10 @@
 //! finds the rules for the source and destination, and `pair_decision` matches the request against them. The first
 //! stage does most of the work and is cached, together with the `path_index` of a pair that has several rules. Any
 //! other Rego is evaluated through `decision` alone.
+//!
+//! The VM allows some calls that OPA denies. For example, it ignores conflicts, and `x := input.absent` succeeds.
+//! nova's own policy is tested not to depend on this, but no static check can tell that of foreign Rego. The slower
+//! regorus interpreter has none of these defects, so it decides again each call that the VM allows under such Rego.
 
 use std::collections::{BTreeMap, HashMap};
 use std::num::NonZeroU32;
@@ -60,6 +64,8 @@ const TIME_CHECK_INSTRUCTIONS: u32 = 2_000;
 pub struct RegoEngine {
     program: Arc<Program>,
     data: Value,
+    /// The interpreter with the same modules and data, if they are foreign.
+    interpreter: Option<regorus::Engine>,
 }
 
 impl RegoEngine {
@@ -70,20 +76,35 @@ impl RegoEngine {
     }
 
     pub(super) fn with_data(modules: &[(String, String)], data: Value) -> Result<Self, LoadError> {
-        Ok(Self { program: load_program(modules)?, data })
+        Ok(Self { program: load_program(modules)?, data, interpreter: None })
+    }
+
+    /// Returns an engine for `modules` that nova has not tested against OPA.
+    pub(super) fn foreign(modules: &[(String, String)], data: &str) -> Result<Self, LoadError> {
+        let engine = Self::new(modules, data)?;
+
+        let mut interpreter = parse(modules)?;
+        // As in OPA's default mode, a built-in that fails is undefined.
+        interpreter.set_strict_builtin_errors(false);
+        interpreter.add_data(engine.data.clone()).map_err(|error| LoadError::Data(error.to_string()))?;
+        interpreter.set_execution_timer_config(time_limit());
+
+        // This analyzes the modules once for all threads.
+        interpreter.compile_with_entrypoint(&ENTRY_POINTS[DECISION].into()).map_err(compile_error)?;
+        Ok(Self { interpreter: Some(interpreter), ..engine })
     }
 
     fn new_instance(&self) -> Result<RegoInstance, LoadError> {
         let mut vm = RegoVM::new();
         vm.set_max_instructions(MAX_INSTRUCTIONS);
-        let check_interval = NonZeroU32::new(TIME_CHECK_INSTRUCTIONS).unwrap_or(NonZeroU32::MIN);
-        vm.set_execution_timer_config(Some(ExecutionTimerConfig { limit: EVALUATION_TIMEOUT, check_interval }));
+        vm.set_execution_timer_config(Some(time_limit()));
 
         // The VM clones this `Arc` for every rule body, so threads would contend for a shared one.
         vm.load_program(Arc::new(Program::clone(&self.program)));
-        vm.set_data(self.data.clone()).map_err(|error| LoadError::Compile(error.to_string()))?;
+        vm.set_data(self.data.clone()).map_err(compile_error)?;
         Ok(RegoInstance {
             vm,
+            interpreter: self.interpreter.clone(),
             strings: InternedStrings::default(),
             pairs: HashMap::new(),
             indexed: BTreeMap::new(),
@@ -119,13 +140,7 @@ fn load_program(modules: &[(String, String)]) -> Result<Arc<Program>, LoadError>
 }
 
 fn compile(modules: &[(String, String)]) -> Result<Program, LoadError> {
-    let fail = |error: &dyn std::fmt::Display| LoadError::Compile(error.to_string());
-    let mut engine = regorus::Engine::new();
-    for (name, text) in modules {
-        engine.add_policy(name.clone(), text.clone()).map_err(|error| fail(&error))?;
-    }
-
-    let compiled = engine.compile_with_entrypoint(&ENTRY_POINTS[DECISION].into()).map_err(|error| fail(&error))?;
+    let compiled = parse(modules)?.compile_with_entrypoint(&ENTRY_POINTS[DECISION].into()).map_err(compile_error)?;
 
     // Only the built-in policy is known to keep `pair` independent of the request.
     let entry_points = if is_built_in(modules) { &ENTRY_POINTS[..] } else { &ENTRY_POINTS[..=DECISION] };
@@ -135,7 +150,7 @@ fn compile(modules: &[(String, String)]) -> Result<Program, LoadError> {
         CompilerError::General { message } if message.ends_with("function: print") => {
             RefusedFunctionError { name: "print".to_owned() }.into()
         }
-        _ => fail(&error),
+        _ => compile_error(&error),
     })?;
     if let Some(impure) = program.builtin_info_table.iter().find(|builtin| is_impure(&builtin.name)) {
         return Err(RefusedFunctionError { name: impure.name.clone() }.into());
@@ -155,6 +170,24 @@ fn compile(modules: &[(String, String)]) -> Result<Program, LoadError> {
     }
 
     Ok(program)
+}
+
+fn parse(modules: &[(String, String)]) -> Result<regorus::Engine, LoadError> {
+    let mut engine = regorus::Engine::new();
+    for (name, text) in modules {
+        engine.add_policy(name.clone(), text.clone()).map_err(compile_error)?;
+    }
+
+    Ok(engine)
+}
+
+fn compile_error(error: impl std::fmt::Display) -> LoadError {
+    LoadError::Compile(error.to_string())
+}
+
+fn time_limit() -> ExecutionTimerConfig {
+    let check_interval = NonZeroU32::new(TIME_CHECK_INSTRUCTIONS).unwrap_or(NonZeroU32::MIN);
+    ExecutionTimerConfig { limit: EVALUATION_TIMEOUT, check_interval }
 }
 
 /// The rules for one source and destination.
@@ -183,6 +216,7 @@ impl Pair {
 
 struct RegoInstance {
     vm: RegoVM,
+    interpreter: Option<regorus::Engine>,
     strings: InternedStrings,
     /// The pairs of requests without a token, keyed by the connect-phase input.
     pairs: HashMap<Input, Pair>,
@@ -267,6 +301,19 @@ impl RegoInstance {
         }
     }
 
+    /// Evaluates `decision`. The VM runs first even if there is an interpreter, because it limits the instructions.
+    fn evaluate_decision(&mut self, input: Value) -> Option<Value> {
+        let result = self.execute(DECISION, input.clone())?;
+
+        match &mut self.interpreter {
+            Some(interpreter) if result[&self.strings.allow] == Value::Bool(true) => {
+                interpreter.set_input(input);
+                interpreter.eval_rule(ENTRY_POINTS[DECISION].to_owned()).ok()
+            }
+            _ => Some(result),
+        }
+    }
+
     fn execute(&mut self, entry_point: usize, input: Value) -> Option<Value> {
         self.vm.set_input(input);
         self.vm.execute_entry_point_by_index(entry_point).ok()
@@ -278,13 +325,13 @@ impl EngineInstance for RegoInstance {
         let result = if input.phase() == Phase::Request && self.vm.get_entry_point_count() == ENTRY_POINTS.len() {
             self.decide_request(input)?
         } else {
-            self.execute(DECISION, self.strings.to_value(input))?
+            self.evaluate_decision(self.strings.to_value(input))?
         };
         self.strings.parse_decision(&result)
     }
 
     fn evaluate_raw(&mut self, input: &serde_json::Value) -> Option<serde_json::Value> {
-        let result = self.execute(DECISION, Value::from(input.clone()))?;
+        let result = self.evaluate_decision(Value::from(input.clone()))?;
         serde_json::from_str(&result.to_json_str().ok()?).ok()
     }
 }
