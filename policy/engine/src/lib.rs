@@ -31,6 +31,7 @@ use nova_bundle::{BundleError, VerifiedBundle, VerifyOptions};
 
 pub use self::engine::{Evaluator, LoadError, Policy};
 pub use self::modules::RefusedFunctionError;
+pub use self::modules::foreign::ForeignRegoError;
 pub use self::modules::subset::{BUILT_INS, SubsetError};
 
 /// The static Rego policy included in every bundle.

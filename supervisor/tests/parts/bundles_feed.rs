@@ -56,6 +56,22 @@ fn trust_new_key(node: &BundleFixture) -> SigningKey {
     SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap()
 }
 
+/// Replaces the policy of a bundle, and signs the result with `key`.
+fn with_rego(bundle: &[u8], rego: &str, key: &SigningKey) -> Vec<u8> {
+    let mut files = BTreeMap::new();
+    for entry in tar::Archive::new(flate2::read::GzDecoder::new(bundle)).entries().unwrap() {
+        let mut entry = entry.unwrap();
+        let name = entry.path().unwrap().display().to_string();
+        let mut content = Vec::new();
+        entry.read_to_end(&mut content).unwrap();
+        files.insert(name, content);
+    }
+
+    files.remove(".signatures.json");
+    *files.iter_mut().find(|(name, _)| name.ends_with(".rego")).unwrap().1 = rego.into();
+    build(&files, key, &Claims { key_id: KEY_ID, scope: NODE, ..Claims::default() }).unwrap()
+}
+
 /// Repacks a bundle without its signature file.
 fn strip_signature(bundle: &[u8]) -> Vec<u8> {
     let mut archive = tar::Archive::new(flate2::read::GzDecoder::new(bundle));
@@ -127,22 +143,32 @@ fn rejects_bundle_failing_self_test() {
     let (node, feed) = node_with_serial_5();
     let key = trust_new_key(&node);
 
-    let mut files = BTreeMap::new();
-    let bundle = node.bundle(6, ALSO_B);
-    for entry in tar::Archive::new(flate2::read::GzDecoder::new(&bundle[..])).entries().unwrap() {
-        let mut entry = entry.unwrap();
-        let name = entry.path().unwrap().display().to_string();
-        let mut content = Vec::new();
-        entry.read_to_end(&mut content).unwrap();
-        files.insert(name, content);
-    }
-
-    files.remove(".signatures.json");
     let allow_all = r#"{"allow": true, "audit": false, "rule_id": "", "credential": "", "reason": "connect"}"#;
-    let rego = files.iter_mut().find(|(name, _)| name.ends_with(".rego")).unwrap().1;
-    *rego = format!("package nova.authz\nimport rego.v1\ndecision := {allow_all}\n").into_bytes();
-    let claims = Claims { key_id: KEY_ID, scope: NODE, ..Claims::default() };
-    assert_rejected(&node, &feed, &build(&files, &key, &claims).unwrap(), "self_test_failed");
+    let rego = format!("package nova.authz\nimport rego.v1\ndecision := {allow_all}\n");
+    let bundle = with_rego(&node.bundle(6, ALSO_B), &rego, &key);
+    assert_rejected(&node, &feed, &bundle, "self_test_failed");
+
+    fs::write(node.stored_path(6), bundle).unwrap();
+    assert_eq!(reopen(&node, feed).start(now()), FeedOutcome::Rejected("self_test_failed"));
+}
+
+#[test]
+fn rego_unlike_opa_loads_only_from_store() {
+    let (node, feed) = node_with_serial_5();
+    let key = trust_new_key(&node);
+
+    let rego = format!("{}\nunblocked if not startswith(input.peer, \"a\")\n", nova_engine::REGO);
+    let bundle = with_rego(&node.bundle(6, ALSO_B), &rego, &key);
+    assert_rejected(&node, &feed, &bundle, "differs_from_opa");
+
+    // An earlier release has stored it, and it is still the published bundle.
+    fs::write(node.stored_path(6), bundle).unwrap();
+    let feed = reopen(&node, feed);
+    assert_eq!(feed.start(now()), FeedOutcome::Activated(6));
+    assert!(node.allows(X_READS_B));
+
+    node.publish(&with_rego(&node.bundle(7, ONLY_A), &rego, &key));
+    assert_eq!(feed.poll(now()), FeedOutcome::Rejected("differs_from_opa"));
 }
 
 #[test]

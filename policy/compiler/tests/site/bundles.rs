@@ -104,6 +104,7 @@ fn verify_rejects_unloadable_bundles() {
         (".manifest", r#"{"metadata": {"serial": 1, "only": "t/x"}}"#, "for_one_workload"),
         (".manifest", r#"{"metadata": {"serial": 1}}"#, "bad_data"),
         ("data.json", &json!({"nova": data(&[])}).to_string(), "does_not_compile"),
+        ("authz.rego", &format!("{REGO}\nopen if not lower(input.peer)"), "differs_from_opa"),
         ("authz.rego", REGO, "self_test_failed"),
     ] {
         write("nova/vectors.json", &vectors.to_string());

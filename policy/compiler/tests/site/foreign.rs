@@ -1,10 +1,12 @@
 //! A policy from another author never allows a call that OPA denies.
 
+use nova_engine::engine::VECTORS_FILE;
 use nova_engine::input::Input;
-use nova_engine::{Evaluator, Policy};
+use nova_engine::{Evaluator, Policy, REGO};
+use nova_policy::compile::test_vectors;
 use serde_json::json;
 
-use super::{data, foreign, get, opa_eval};
+use super::{data, foreign, foreign_files, get, load_files, opa_eval};
 
 const DECISION: &str = r#"package nova.authz
 default decision := {"allow": false, "audit": false, "rule_id": "", "credential": "", "reason": "no_grant"}
@@ -27,6 +29,26 @@ const VM_ALLOWS: &[&str] = &[
     "ok if { last := {\"a\": n | some n in [1, 2]}; last.a == 2 }",
 ];
 
+/// Rules under which OPA denies [`call`], but all of regorus allows it, each with a part of its rejection.
+const REJECTED: &[(&str, &str)] = &[
+    ("ok if not blocked(input.peer)", "src/0.rego:2: in regorus, this `not`"),
+    ("ok if not input.peer in {\"bad\"}", "this `not`"),
+    ("ok if not input.peer != \"good\"", "this `not`"),
+    ("ok if not input.jwt.claims[input.peer]", "this `not`"),
+    ("ok if not lower(input.peer) == \"bad\"", "this `not`"),
+    ("ok if not [input.peer] == [\"bad\"]", "this `not`"),
+    ("ok if not entry(1).closed\nentry(n) := {\"closed\": true} if n == 2", "this `not`"),
+    ("ok if { [peer | peer := 1]; not blocked(peer) }\npeer := input.peer", "this `not`"),
+    ("import input.peer\nok if { [peer | peer := 1]; not blocked(peer) }", "this `not`"),
+    ("ok if some {\"method\": \"GET\"} in [input]", "object pattern"),
+    ("ok if glob.match(\"/a/**/b/**\", [\"/\"], \"/a/b/c\")", "glob.match is not available"),
+    ("ok if urlquery.decode(\"a&b\") == \"ab\"", "urlquery.decode is not available"),
+    ("ok if regex.match(`\\d`, \"٣\")", "include Unicode"),
+    ("ok if not regex.match(`[a&&b]`, \"a\")", "regorus reads `&&`"),
+    ("ok if not regex.match(`\\Qa\\E`, \"a\")", "regular expression is invalid"),
+    ("ok if sprintf(\"%s\", [input.dest_port]) == \"443\"", "use concat"),
+];
+
 /// Rules under which both allow [`call`].
 const BOTH_ALLOW: &[&str] = &[
     "ok if not input.peer",
@@ -44,7 +66,9 @@ fn call() -> Input {
 }
 
 fn source(rules: &str) -> String {
-    format!("{DECISION}{rules}\n")
+    // An import must precede the rules.
+    let (package, decision) = DECISION.split_once('\n').unwrap();
+    format!("{package}\n{rules}\n{decision}")
 }
 
 fn load(rules: &str) -> Policy {
@@ -70,9 +94,46 @@ fn foreign_policy_denies_what_opa_denies() {
 }
 
 #[test]
+fn finds_differences_from_opa() {
+    for (rules, expected) in REJECTED {
+        assert!(allows(rules), "this check is no longer needed: {rules}");
+
+        let message = load(rules).difference_from_opa().expect(rules).to_string();
+        assert!(message.contains(expected) && message.contains("Wasm engine"), "{rules}: {message}");
+    }
+
+    for rules in BOTH_ALLOW {
+        assert_eq!(load(rules).difference_from_opa(), None, "{rules}");
+    }
+}
+
+#[test]
+fn edited_own_policy_is_accepted() {
+    let data = data(&[]);
+    let mut files = foreign_files(&data, &[&format!("{REGO}\n# Edited.\n")]);
+    files.insert(VECTORS_FILE.to_owned(), serde_json::to_vec(&test_vectors(&data)).unwrap());
+
+    let policy = load_files(&files).unwrap();
+    assert_eq!(policy.difference_from_opa(), None);
+    assert!(policy.self_test().unwrap() > 0);
+}
+
+#[test]
+#[cfg(feature = "wasm")]
+fn wasm_bundle_needs_no_subset() {
+    let mut files = foreign_files(&data(&[]), &[&source("ok if not blocked(input.peer)")]);
+    files.insert(nova_engine::WASM_FILE.to_owned(), nova_engine::WASM.to_vec());
+    let wasm = json!([{"entrypoint": nova_engine::engine::WASM_ENTRY_POINT, "module": nova_engine::WASM_FILE}]);
+    let manifest = json!({"metadata": {"serial": 1, "expires": 1}, "wasm": wasm});
+    files.insert(".manifest".to_owned(), manifest.to_string().into_bytes());
+
+    assert_eq!(load_files(&files).unwrap().difference_from_opa(), None);
+}
+
+#[test]
 #[ignore = "needs interop tools (OPA)"]
 fn foreign_cases_hold_in_opa() {
-    for rules in VM_ALLOWS {
+    for rules in VM_ALLOWS.iter().chain(REJECTED.iter().map(|(rules, _)| rules)) {
         assert!(!opa_allows(rules), "{rules}");
     }
     for rules in BOTH_ALLOW {

@@ -74,13 +74,20 @@ fn publish(data: &NodeData, engine: EngineKind) -> Policy {
 
 /// Loads a bundle that another tool has made of `data` and `modules`.
 fn foreign(data: &NodeData, modules: &[&str]) -> Result<Policy, LoadError> {
+    load_files(&foreign_files(data, modules))
+}
+
+fn foreign_files(data: &NodeData, modules: &[&str]) -> BTreeMap<String, Vec<u8>> {
     let mut files = BTreeMap::from([
         (".manifest".to_owned(), br#"{"metadata": {"serial": 1, "expires": 1}}"#.to_vec()),
         ("data.json".to_owned(), json!({"nova": data}).to_string().into_bytes()),
     ]);
     files.extend((0..).zip(modules).map(|(index, text)| (format!("src/{index}.rego"), text.as_bytes().to_vec())));
+    files
+}
 
-    let bundle = nova_bundle::build(&files, &key(), &Claims::default()).unwrap();
+fn load_files(files: &BTreeMap<String, Vec<u8>>) -> Result<Policy, LoadError> {
+    let bundle = nova_bundle::build(files, &key(), &Claims::default()).unwrap();
     Policy::load(nova_engine::dangerous_unverified(&bundle).unwrap())
 }
 

@@ -34,6 +34,7 @@ use crate::data::{EgressTarget, NodeData, SCHEMA};
 use crate::decision::{Decision, DecisionReason};
 use crate::fold::{LiteralIndex, PathKeyEncoder};
 use crate::input::Input;
+use crate::modules::foreign::{self, ForeignRegoError};
 use crate::modules::{self, RefusedFunctionError};
 use crate::site::{SiteModuleError, SitePolicy};
 use crate::{REGO, reference};
@@ -98,6 +99,8 @@ struct LoadedBundle {
     has_custom_rego: bool,
     /// See [`modules::has_only_built_in`].
     is_built_in: bool,
+    /// See [`Policy::difference_from_opa`].
+    difference_from_opa: Option<ForeignRegoError>,
 }
 
 /// An error loading or self-testing a verified bundle.
@@ -129,6 +132,9 @@ pub enum LoadError {
     /// The policy calls a function that a node does not run.
     #[error(transparent)]
     Function(#[from] RefusedFunctionError),
+    /// regorus could allow a call that OPA denies under the bundle's Rego.
+    #[error(transparent)]
+    DiffersFromOpa(ForeignRegoError),
     /// A site module is invalid.
     #[error(transparent)]
     SiteModule(#[from] SiteModuleError),
@@ -178,6 +184,7 @@ impl LoadError {
             Self::Schema(_) => "other_schema",
             Self::TrustDomain { .. } => "other_trust_domain",
             Self::Compile(_) | Self::Function(_) => "does_not_compile",
+            Self::DiffersFromOpa(_) => "differs_from_opa",
             Self::SiteModule(_) | Self::MissingSiteModules(_) => "bad_site_module",
             Self::WasmUnsupported => "wasm_unsupported",
             Self::Vectors(_) => "bad_vectors",
@@ -195,13 +202,18 @@ impl Policy {
         Self::load_for_trust_domain(bundle, DEV_TRUST_DOMAIN)
     }
 
-    /// Loads a verified bundle for a node in `trust_domain`, and runs its self-test. A node activates a bundle only
-    /// after this, so publishers and `bundle verify` do the same.
+    /// Loads a verified bundle for a node in `trust_domain`, and runs its self-test. A node accepts a new bundle
+    /// only after this, so publishers and `bundle verify` do the same.
     ///
     /// # Errors
-    /// Returns the errors of [`Policy::load_for_trust_domain`] and [`Policy::self_test`].
+    /// Returns the errors of [`Policy::load_for_trust_domain`] and [`Policy::self_test`], or
+    /// [`LoadError::DiffersFromOpa`].
     pub fn load_tested(bundle: VerifiedBundle, trust_domain: &str) -> Result<Self, LoadError> {
         let loaded = Self::load_for_trust_domain(bundle, trust_domain)?;
+        if let Some(difference) = loaded.difference_from_opa() {
+            return Err(LoadError::DiffersFromOpa(difference.clone()));
+        }
+
         loaded.self_test()?;
         Ok(loaded)
     }
@@ -231,14 +243,18 @@ impl Policy {
         data.site_modules = modules::take_site_modules(&mut modules);
         let site = load_site_modules(&data)?;
 
+        let is_foreign = !modules::is_built_in(&modules) && !bundle.files().contains_key(WASM_FILE);
         let engine: Box<dyn Engine> = match bundle.files().get(WASM_FILE) {
             #[cfg(feature = "wasm")]
             Some(wasm) => Box::new(wasm::WasmEngine::new(wasm, bundle.manifest(), text)?),
             #[cfg(not(feature = "wasm"))]
             Some(_) => return Err(LoadError::WasmUnsupported),
-            None if modules::is_built_in(&modules) => Box::new(RegoEngine::new(&modules, &text)?),
-            None => Box::new(RegoEngine::foreign(&modules, &text)?),
+            None if is_foreign => Box::new(RegoEngine::foreign(&modules, &text)?),
+            None => Box::new(RegoEngine::new(&modules, &text)?),
         };
+
+        let difference_from_opa =
+            if is_foreign { foreign::check(rego::parse(&modules)?.get_modules()).err() } else { None };
 
         let literals = is_built_in.then(|| Arc::new(LiteralIndex::new(&data)));
         let sha256 = bundle.sha256().to_owned();
@@ -254,6 +270,7 @@ impl Policy {
             site,
             has_custom_rego,
             is_built_in,
+            difference_from_opa,
         };
         let policy = Self { loaded: Arc::new(loaded), pool: Arc::new(InstancePool::new(engine)), literals };
 
@@ -278,6 +295,7 @@ impl Policy {
             site: load_site_modules(&data)?,
             has_custom_rego: !data.site_modules.is_empty(),
             is_built_in: data.site_modules.is_empty(),
+            difference_from_opa: None,
             data,
             vectors,
         };
@@ -339,6 +357,11 @@ impl Policy {
 
         evaluator.release_instance();
         Ok(self.loaded.vectors.len())
+    }
+
+    /// Returns the first form in the bundle's Rego with which this policy could allow a call that OPA denies.
+    pub fn difference_from_opa(&self) -> Option<&ForeignRegoError> {
+        self.loaded.difference_from_opa.as_ref()
     }
 
     /// Returns the node's decision for `input`, for an explanation.

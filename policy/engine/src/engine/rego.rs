@@ -172,7 +172,7 @@ fn compile(modules: &[(String, String)]) -> Result<Program, LoadError> {
     Ok(program)
 }
 
-fn parse(modules: &[(String, String)]) -> Result<regorus::Engine, LoadError> {
+pub(super) fn parse(modules: &[(String, String)]) -> Result<regorus::Engine, LoadError> {
     let mut engine = regorus::Engine::new();
     for (name, text) in modules {
         engine.add_policy(name.clone(), text.clone()).map_err(compile_error)?;

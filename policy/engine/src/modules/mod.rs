@@ -2,6 +2,7 @@
 
 mod builtins;
 mod complexity;
+pub(crate) mod foreign;
 pub(crate) mod regex;
 pub(crate) mod subset;
 pub(crate) mod syntax;

@@ -68,7 +68,7 @@ fn first_token(text: &str, is_in_class: bool) -> &str {
     &text[..text.ceil_char_boundary(len)]
 }
 
-fn with_ascii_classes(pattern: &str) -> String {
+pub(super) fn with_ascii_classes(pattern: &str) -> String {
     let mut ascii = String::with_capacity(pattern.len());
     let mut rest = pattern.chars();
 

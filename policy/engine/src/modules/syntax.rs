@@ -225,3 +225,24 @@ pub(crate) fn input_field(expression: &Expr) -> Option<&str> {
     };
     (variable(object) == Some("input")).then(|| field.text())
 }
+
+/// Returns the arguments of a call or an operator, the items of a collection, or the keys of a reference.
+pub(crate) fn operands(expression: &Expr) -> Vec<&Expr> {
+    match expression {
+        Expr::Array { items, .. } | Expr::Set { items, .. } | Expr::Call { params: items, .. } => {
+            items.iter().map(AsRef::as_ref).collect()
+        }
+        Expr::Object { fields, .. } => fields.iter().flat_map(|(_, key, value)| [&**key, &**value]).collect(),
+        Expr::UnaryExpr { expr, .. } => vec![expr],
+        Expr::RefDot { refr, .. } => operands(refr),
+        Expr::RefBrack { refr, index, .. } => [operands(refr), vec![index]].concat(),
+        Expr::BinExpr { lhs, rhs, .. }
+        | Expr::BoolExpr { lhs, rhs, .. }
+        | Expr::ArithExpr { lhs, rhs, .. }
+        | Expr::AssignExpr { lhs, rhs, .. } => vec![lhs, rhs],
+        Expr::Membership { key, value, collection, .. } => {
+            key.iter().chain([value, collection]).map(AsRef::as_ref).collect()
+        }
+        _ => Vec::new(),
+    }
+}

@@ -5,7 +5,7 @@
 
 use regorus::unstable::{BoolOp, Expr, Module};
 
-use crate::modules::syntax::{Definition, Negation, variable};
+use crate::modules::syntax::{Definition, Negation, operands, variable};
 
 struct Insertion {
     offset: usize,
@@ -66,26 +66,5 @@ fn possibly_undefined(expression: &Expr) -> Vec<&str> {
             vec![span.text()]
         }
         _ => operands(expression).into_iter().flat_map(possibly_undefined).collect(),
-    }
-}
-
-/// Returns the arguments of a call or an operator, the items of a collection, or the keys of a reference.
-fn operands(expression: &Expr) -> Vec<&Expr> {
-    match expression {
-        Expr::Array { items, .. } | Expr::Set { items, .. } | Expr::Call { params: items, .. } => {
-            items.iter().map(AsRef::as_ref).collect()
-        }
-        Expr::Object { fields, .. } => fields.iter().flat_map(|(_, key, value)| [&**key, &**value]).collect(),
-        Expr::UnaryExpr { expr, .. } => vec![expr],
-        Expr::RefDot { refr, .. } => operands(refr),
-        Expr::RefBrack { refr, index, .. } => [operands(refr), vec![index]].concat(),
-        Expr::BinExpr { lhs, rhs, .. }
-        | Expr::BoolExpr { lhs, rhs, .. }
-        | Expr::ArithExpr { lhs, rhs, .. }
-        | Expr::AssignExpr { lhs, rhs, .. } => vec![lhs, rhs],
-        Expr::Membership { key, value, collection, .. } => {
-            key.iter().chain([value, collection]).map(AsRef::as_ref).collect()
-        }
-        _ => Vec::new(),
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nova_bundle::{VerifiedBundle, VerifyKeys, VerifyOptions};
 use nova_daemon::file_watch;
-use nova_engine::engine::{Policy, restricted_to_other};
+use nova_engine::engine::{LoadError, Policy, restricted_to_other};
 use nova_model::{DEV_TRUST_DOMAIN, WorkloadRef};
 
 use super::MAX_BUNDLE_BYTES;
@@ -31,17 +31,26 @@ impl Verifier {
         Policy::load_for_trust_domain(bundle, &self.trust_domain).map_err(BundleLoadError::Load)
     }
 
-    /// Loads the policy and runs the test vectors that the bundle contains.
+    /// Loads the policy of a new bundle, and runs the test vectors that the bundle contains.
     pub(super) fn load_tested(&self, bundle: VerifiedBundle) -> Result<Policy, BundleLoadError> {
-        let policy = Policy::load_tested(bundle, &self.trust_domain).map_err(BundleLoadError::Load)?;
+        Policy::load_tested(bundle, &self.trust_domain).and_then(warm).map_err(BundleLoadError::Load)
+    }
 
-        // Each data-plane thread evaluates with its own VM. Create them now, off the request path.
-        let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
-        policy.warm(threads).map_err(BundleLoadError::Load)?;
+    /// Loads and tests a bundle from the store. An earlier release may have accepted Rego that this one would not, and
+    /// rejecting it now would deny all traffic after an upgrade.
+    pub(super) fn load_stored(&self, bundle: VerifiedBundle) -> Result<Policy, BundleLoadError> {
+        let policy = self.load(bundle)?;
+        policy.self_test().map_err(BundleLoadError::Load)?;
 
-        // Parsing needs several times the memory that the policy keeps.
-        nova_daemon::sys::trim_memory();
-        Ok(policy)
+        if let Some(difference) = policy.difference_from_opa() {
+            tracing::warn!(
+                serial = policy.serial(),
+                error = %difference,
+                "the stored policy bundle may allow calls that OPA denies; a new bundle with this Rego will be rejected"
+            );
+        }
+
+        warm(policy).map_err(BundleLoadError::Load)
     }
 
     /// Verifies a bundle, which may have expired up to `grace` ago.
@@ -73,4 +82,14 @@ impl Verifier {
 /// Returns the bundle's serial, which is mandatory.
 pub(super) fn serial(bundle: &VerifiedBundle) -> Result<u64, BundleLoadError> {
     bundle.manifest().serial().ok_or(BundleLoadError::NoSerial)
+}
+
+/// Creates the VM of each data-plane thread now, off the request path.
+fn warm(policy: Policy) -> Result<Policy, LoadError> {
+    let threads = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
+    policy.warm(threads)?;
+
+    // Parsing needs several times the memory that the policy keeps.
+    nova_daemon::sys::trim_memory();
+    Ok(policy)
 }

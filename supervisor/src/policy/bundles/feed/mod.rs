@@ -219,7 +219,7 @@ impl BundleFeed {
         let bytes = self.store.read(serial).map_err(BundleLoadError::Read)?;
         let bundle = self.verifier.verify(&bytes, now, self.grace)?;
         match verifier::serial(&bundle)? {
-            found if found == serial => self.verifier.load_tested(bundle),
+            found if found == serial => self.verifier.load_stored(bundle),
             found => Err(BundleLoadError::Misnamed { named: serial, found }),
         }
     }
