@@ -100,6 +100,11 @@ impl Manifest {
     pub fn only(&self) -> Option<&str> {
         self.metadata.get("only").and_then(Value::as_str)
     }
+
+    /// Returns the base64 SHA-256 digest of the policy in the release of nova that built the bundle.
+    pub fn nova_rego(&self) -> Option<&str> {
+        self.metadata.get("nova_rego").and_then(Value::as_str)
+    }
 }
 
 /// Returns `true` if `path` is `root` or a descendant of it, comparing whole segments.

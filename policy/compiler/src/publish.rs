@@ -7,7 +7,7 @@ use nova_daemon::report::Report;
 use nova_engine::data::NodeData;
 use nova_engine::engine::{LoadError, Policy, TestVector, VECTORS_FILE, WASM_ENTRY_POINT, WASM_FILE};
 use nova_engine::site::SITE_DIR;
-use nova_engine::{REGO, WASM};
+use nova_engine::{REGO, WASM, rego_digest};
 use thiserror::Error;
 
 use crate::compile::{self, CompileOptions, SourceText, sample_vectors, test_vectors};
@@ -117,7 +117,12 @@ pub fn build_bundle_with_vectors(
         "revision": format!("{}@{}", data.node, options.serial),
         "roots": ["nova"],
         "rego_version": 1,
-        "metadata": { "serial": options.serial, "expires": expires, "node": data.node },
+        "metadata": {
+            "serial": options.serial,
+            "expires": expires,
+            "node": data.node,
+            "nova_rego": rego_digest(REGO),
+        },
     });
 
     if let Some(workload) = &data.only {

@@ -30,9 +30,9 @@ pub mod transport;
 use nova_bundle::{BundleError, VerifiedBundle, VerifyOptions};
 
 pub use self::engine::{Evaluator, LoadError, Policy};
-pub use self::modules::RefusedFunctionError;
 pub use self::modules::foreign::ForeignRegoError;
 pub use self::modules::subset::{BUILT_INS, SubsetError};
+pub use self::modules::{RefusedFunctionError, rego_digest};
 
 /// The static Rego policy included in every bundle.
 pub const REGO: &str = include_str!("../../rego/authz.rego");

@@ -2,11 +2,12 @@
 
 use nova_engine::engine::VECTORS_FILE;
 use nova_engine::input::Input;
-use nova_engine::{Evaluator, Policy, REGO};
+use nova_engine::{Evaluator, Policy, REGO, rego_digest};
 use nova_policy::compile::test_vectors;
+use nova_policy::publish::{PublishOptions, build_bundle};
 use serde_json::json;
 
-use super::{data, foreign, foreign_files, get, load_files, opa_eval};
+use super::{data, foreign, foreign_files, get, key, load_files, opa_eval};
 
 const DECISION: &str = r#"package nova.authz
 default decision := {"allow": false, "audit": false, "rule_id": "", "credential": "", "reason": "no_grant"}
@@ -116,6 +117,28 @@ fn edited_own_policy_is_accepted() {
     let policy = load_files(&files).unwrap();
     assert_eq!(policy.difference_from_opa(), None);
     assert!(policy.self_test().unwrap() > 0);
+}
+
+#[test]
+fn other_release_is_foreign_only_if_edited() {
+    let release = source("ok if upper(input.method) == \"GET\"");
+    let manifest = json!({"metadata": {"serial": 1, "expires": 1, "nova_rego": rego_digest(&release)}});
+    let is_accepted = |modules: &[&str]| {
+        let mut files = foreign_files(&data(&[]), modules);
+        files.insert(".manifest".to_owned(), manifest.to_string().into_bytes());
+        load_files(&files).unwrap().difference_from_opa().is_none()
+    };
+
+    assert!(is_accepted(&[&release]));
+    assert!(!is_accepted(&[&format!("{release}# Edited.")]));
+    assert!(!is_accepted(&[&release, "package nova.authz"]));
+}
+
+#[test]
+fn bundle_names_its_policy() {
+    let options = PublishOptions { key: &key(), key_id: "k", serial: 1, now: 0, expires_in: 60 };
+    let bundle = nova_bundle::inspect(&build_bundle(&data(&[]), &options).unwrap()).unwrap();
+    assert_eq!(bundle.manifest.nova_rego(), Some(&*rego_digest(REGO)));
 }
 
 #[test]

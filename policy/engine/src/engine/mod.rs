@@ -243,7 +243,8 @@ impl Policy {
         data.site_modules = modules::take_site_modules(&mut modules);
         let site = load_site_modules(&data)?;
 
-        let is_foreign = !modules::is_built_in(&modules) && !bundle.files().contains_key(WASM_FILE);
+        let is_from_release = modules::is_from_release(&modules, bundle.manifest());
+        let is_foreign = !is_from_release && !bundle.files().contains_key(WASM_FILE);
         let engine: Box<dyn Engine> = match bundle.files().get(WASM_FILE) {
             #[cfg(feature = "wasm")]
             Some(wasm) => Box::new(wasm::WasmEngine::new(wasm, bundle.manifest(), text)?),

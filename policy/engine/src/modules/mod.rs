@@ -7,6 +7,9 @@ pub(crate) mod regex;
 pub(crate) mod subset;
 pub(crate) mod syntax;
 
+use aws_lc_rs::digest::{SHA256, digest};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use nova_bundle::{BundleError, Manifest, VerifiedBundle};
 
 pub use self::builtins::RefusedFunctionError;
@@ -27,6 +30,18 @@ const BUILT_IN_PACKAGE: &str = "nova/authz";
 /// Returns whether `modules` consists of [`REGO`] alone.
 pub(crate) fn is_built_in(modules: &[(String, String)]) -> bool {
     matches!(modules, [(_, text)] if text == REGO)
+}
+
+/// Returns whether `modules` consists of the unchanged policy of this or another release, which that release has tested
+/// against OPA. The manifest is as trusted as the policy, because one signature covers both.
+pub(crate) fn is_from_release(modules: &[(String, String)], manifest: &Manifest) -> bool {
+    let [(_, text)] = modules else { return false };
+    text == REGO || manifest.nova_rego() == Some(&rego_digest(text))
+}
+
+/// Returns the value of [`Manifest::nova_rego`] for the policy `text`.
+pub fn rego_digest(text: &str) -> String {
+    STANDARD.encode(digest(&SHA256, text.as_bytes()))
 }
 
 /// Returns whether `bundle` has only the Rego and the Wasm of this release, and no site modules. Any other policy can

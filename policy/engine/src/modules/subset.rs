@@ -12,7 +12,8 @@ use super::syntax::string_literal;
 /// The available built-ins. The tests compare each with OPA, and none takes more than O(n log n) time and O(n) memory
 /// in the size of its computed arguments.
 ///
-/// This includes every built-in that a release of nova has used in its own policy.
+/// This includes every built-in that nova's own policy has used, so that bundles without
+/// [`Manifest::nova_rego`](nova_bundle::Manifest::nova_rego) still load.
 pub const BUILT_INS: [&str; 24] = [
     "array.concat",
     "array.slice",
