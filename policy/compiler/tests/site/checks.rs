@@ -50,6 +50,9 @@ fn site_rejects_silent_errors() {
         ("deny contains 1 if startswith(input.path)", "pass 2"),
         ("deny contains 1 if regex.match(`(`, input.path)", "regular expression"),
         ("deny contains 1 if regex.match(`.{900}`, input.path)", "regular expression"),
+        ("deny contains f(input)\nf(c) := c.peer if c.method\nelse := 1", "skips the `else`"),
+        ("deny contains v\nv := y.n if y := [{}][_]", "forgets earlier results"),
+        ("deny contains 0.5", "use integers"),
         ("deny contains 1 if )", "line 3"),
     ] {
         assert_rejected(&module(&format!("\n{rules}\n{DENY_ALL}")), expected);

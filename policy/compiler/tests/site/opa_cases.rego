@@ -79,7 +79,7 @@ results := [
 	[endswith("test", ".test"), false],
 	[endswith("a", ""), true],
 	[format_int(443, 10), "443"],
-	[format_int(255.9, 16), "ff"],
+	[format_int(511 / 2, 16), "ff"],
 	[format_int(-3, 2), "-11"],
 	[lower("/ADMIN/É"), "/admin/é"],
 	[lower("\u212a"), "k"],

@@ -3,13 +3,19 @@
 //! It is stricter than the check of site modules, which get OPA's `not` and the character classes of RE2.
 
 use std::collections::BTreeSet;
+use std::sync::LazyLock;
 
-use regorus::unstable::{BUILTINS, BoolOp, Expr, Import, Module, Ref, Span};
+use regorus::unstable::{BUILTINS, Expr, Import, Module, Ref, Span};
 use thiserror::Error;
 
 use super::regex::with_ascii_classes;
-use super::subset::{self, SubsetError};
-use super::syntax::{Definition, components, operands, string_literal};
+use super::subset::{self, BoundVariables, SubsetError};
+use super::syntax::{Definition, components, string_literal};
+use crate::REGO;
+
+/// The names of the rules and functions in nova's own policy, whose definitions all start a line.
+static OWN_RULES: LazyLock<BTreeSet<&str>> =
+    LazyLock::new(|| REGO.lines().filter_map(|line| line.split([' ', '(']).next()).collect());
 
 /// A form with which regorus could allow a call that OPA denies.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -36,6 +42,8 @@ enum ForeignProblem {
     UnicodeClass,
     #[error("sprintf prints some values unlike OPA; use concat and format_int")]
     Sprintf,
+    #[error("lower converts some letters unlike OPA; use regex.match with (?i)")]
+    Lower,
 }
 
 /// Returns the first form in `modules` that is outside the subset.
@@ -56,14 +64,18 @@ fn check_definition(definition: &Definition<'_>, globals: &BTreeSet<String>) -> 
     }
 
     for expression in &definition.expressions {
+        subset::check_number(expression).map_err(|error| error_at(expression.span(), error.into()))?;
         if let Expr::Call { span, fcn, params, .. } = expression {
             check_call(&components(fcn).join("."), params).map_err(|problem| error_at(span, problem))?;
         }
     }
 
-    // `locals` ignores scopes, so a name that is also a rule's may refer to that rule.
-    let locals = definition.locals.iter().copied().filter(|name| !globals.contains(*name));
-    let bound = BoundVariables(locals.chain(["input"]).collect());
+    // nova's own rules are tested to have a value whenever their body holds, also in the copy that a policy starts as.
+    let bound = BoundVariables::new(definition, globals);
+    if let Some(value) = bound.find_undefined_value(definition).filter(|_| !OWN_RULES.contains(definition.name())) {
+        return Err(error_at(value.span(), SubsetError::UndefinedValue.into()));
+    }
+
     match definition.negations.iter().find(|negation| !bound.can_negate(negation.expression)) {
         Some(negation) => Err(error_at(negation.span, ForeignProblem::Negation)),
         None => Ok(()),
@@ -81,47 +93,8 @@ fn check_call(name: &str, arguments: &[Ref<Expr>]) -> Result<(), ForeignProblem>
     match name {
         "regex.match" if with_ascii_classes(first) != first => Err(ForeignProblem::UnicodeClass),
         "sprintf" => Err(ForeignProblem::Sprintf),
+        "lower" => Err(ForeignProblem::Lower),
         _ => Ok(()),
-    }
-}
-
-/// The variables that have a value wherever a definition uses them.
-struct BoundVariables<'m>(BTreeSet<&'m str>);
-
-impl BoundVariables<'_> {
-    /// Returns whether `not expression` means the same in regorus as in OPA, which evaluates most operands before the
-    /// negation. Only a reference that is negated itself, or compared for equality, stays inside.
-    fn can_negate(&self, expression: &Expr) -> bool {
-        match expression {
-            Expr::Var { .. } | Expr::RefDot { .. } | Expr::RefBrack { .. } => self.is_plain_reference(expression),
-            Expr::BoolExpr { op: BoolOp::Eq, lhs, rhs, .. } => {
-                [lhs, rhs].iter().all(|side| self.is_defined(side) || self.is_plain_reference(side))
-            }
-            _ => self.has_defined_operands(expression),
-        }
-    }
-
-    fn is_plain_reference(&self, expression: &Expr) -> bool {
-        match expression {
-            Expr::Var { .. } => true,
-            Expr::RefDot { refr, .. } => self.is_plain_reference(refr),
-            Expr::RefBrack { refr, index, .. } => self.is_plain_reference(refr) && self.is_defined(index),
-            _ => false,
-        }
-    }
-
-    fn is_defined(&self, expression: &Expr) -> bool {
-        match expression {
-            Expr::String { .. } | Expr::RawString { .. } | Expr::Number { .. } => true,
-            Expr::Bool { .. } | Expr::Null { .. } => true,
-            Expr::Var { span, .. } => self.0.contains(span.text()),
-            Expr::Array { .. } | Expr::Set { .. } | Expr::Object { .. } => self.has_defined_operands(expression),
-            _ => false,
-        }
-    }
-
-    fn has_defined_operands(&self, expression: &Expr) -> bool {
-        operands(expression).into_iter().all(|operand| self.is_defined(operand))
     }
 }
 

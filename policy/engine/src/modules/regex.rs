@@ -37,7 +37,7 @@ pub(super) fn find_divergent_syntax(pattern: &str) -> Option<&str> {
             b"[" => is_in_class,
             b"&&" | b"--" | b"~~" => true,
             [b'(', b'?', flags @ .., _] => !flags.iter().all(|flag| b"imsU-P".contains(flag)),
-            [b'{', bounds @ .., b'}'] if !bounds.iter().all(|byte| b"0123456789,".contains(byte)) => true,
+            [b'{', bounds @ .., b'}'] if !bounds.split(|byte| *byte == b',').all(is_re2_bound) => true,
             _ => is_repetition && follows_repetition && token != "?",
         };
         if is_divergent {
@@ -49,6 +49,12 @@ pub(super) fn find_divergent_syntax(pattern: &str) -> Option<&str> {
     }
 
     None
+}
+
+/// Returns whether RE2 takes `bound` for a part of a repetition: empty, or up to 1000 without a leading zero.
+fn is_re2_bound(bound: &[u8]) -> bool {
+    let is_in_range = matches!(bound, b"" | b"0" | b"1000" | [b'1'..=b'9'] | [b'1'..=b'9', _] | [b'1'..=b'9', _, _]);
+    is_in_range && bound.iter().all(u8::is_ascii_digit)
 }
 
 /// Returns the escape, operator, opening of a group or class, or single character with which `text` starts.

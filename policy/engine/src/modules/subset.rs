@@ -2,17 +2,19 @@
 //!
 //! A difference from OPA is rejected here, rather than emulated.
 
-use regorus::unstable::{BUILTINS, Expr, Ref};
+use std::collections::BTreeSet;
+
+use regorus::unstable::{BUILTINS, BoolOp, Expr, Ref};
 use thiserror::Error;
 
 use super::builtins::RefusedFunctionError;
 use super::regex;
-use super::syntax::string_literal;
+use super::syntax::{Definition, operands, string_literal};
 
 /// The available built-ins. The tests compare each with OPA, and none takes more than O(n log n) time and O(n) memory
 /// in the size of its computed arguments.
 ///
-/// This includes every built-in that nova's own policy has used, so that bundles without
+/// This includes every built-in that nova's own policy uses, so that bundles without
 /// [`Manifest::nova_rego`](nova_bundle::Manifest::nova_rego) still load.
 pub const BUILT_INS: [&str; 24] = [
     "array.concat",
@@ -68,6 +70,75 @@ pub enum SubsetError {
          `in`, and read fields as `item.key`"
     )]
     ObjectPattern,
+    /// The value of a rule or function that has an `else`, or that iterates, may be undefined.
+    #[error(
+        "if this value is undefined, regorus skips the `else` and forgets earlier results; test and assign it in the \
+         body, as in `f(x) := name if {{ x.name; name := x.name }} else := \"\"`"
+    )]
+    UndefinedValue,
+    /// A number has a fraction or an exponent.
+    #[error("regorus rounds fractions unlike OPA; use integers")]
+    Fraction,
+}
+
+/// The variables that have a value wherever a definition uses them.
+pub(crate) struct BoundVariables<'m>(BTreeSet<&'m str>);
+
+impl<'m> BoundVariables<'m> {
+    /// Finds those of `definition`. Scopes are ignored, so a name that is also one of `globals` may refer to that.
+    pub(crate) fn new(definition: &Definition<'m>, globals: &BTreeSet<String>) -> Self {
+        let locals = definition.locals.iter().copied().filter(|name| !globals.contains(*name));
+        Self(locals.chain(["input"]).collect())
+    }
+
+    /// Returns a value of `definition` that causes [`SubsetError::UndefinedValue`].
+    pub(crate) fn find_undefined_value(&self, definition: &Definition<'m>) -> Option<&'m Expr> {
+        definition.fallible_values.iter().copied().find(|value| !self.is_defined(value))
+    }
+
+    /// Returns whether `not expression` means the same in regorus as in OPA, which evaluates most operands before the
+    /// negation. Only a reference that is negated itself, or compared for equality, stays inside.
+    pub(crate) fn can_negate(&self, expression: &Expr) -> bool {
+        match expression {
+            Expr::Var { .. } | Expr::RefDot { .. } | Expr::RefBrack { .. } => self.is_plain_reference(expression),
+            Expr::BoolExpr { op: BoolOp::Eq, lhs, rhs, .. } => {
+                [lhs, rhs].iter().all(|side| self.is_defined(side) || self.is_plain_reference(side))
+            }
+            _ => self.has_defined_operands(expression),
+        }
+    }
+
+    fn is_plain_reference(&self, expression: &Expr) -> bool {
+        match expression {
+            Expr::Var { .. } => true,
+            Expr::RefDot { refr, .. } => self.is_plain_reference(refr),
+            Expr::RefBrack { refr, index, .. } => self.is_plain_reference(refr) && self.is_defined(index),
+            _ => false,
+        }
+    }
+
+    fn is_defined(&self, expression: &Expr) -> bool {
+        match expression {
+            Expr::String { .. } | Expr::RawString { .. } | Expr::Number { .. } => true,
+            Expr::Bool { .. } | Expr::Null { .. } => true,
+            Expr::ArrayCompr { .. } | Expr::SetCompr { .. } | Expr::ObjectCompr { .. } => true,
+            Expr::Var { span, .. } => self.0.contains(span.text()),
+            Expr::Array { .. } | Expr::Set { .. } | Expr::Object { .. } => self.has_defined_operands(expression),
+            _ => false,
+        }
+    }
+
+    fn has_defined_operands(&self, expression: &Expr) -> bool {
+        operands(expression).into_iter().all(|operand| self.is_defined(operand))
+    }
+}
+
+/// Checks that `expression` is not a number other than an integer.
+pub(crate) fn check_number(expression: &Expr) -> Result<(), SubsetError> {
+    match expression {
+        Expr::Number { span, .. } if span.text().contains(['.', 'e', 'E']) => Err(SubsetError::Fraction),
+        _ => Ok(()),
+    }
 }
 
 /// Checks a call of the function `name`, which the Rego does not define itself.

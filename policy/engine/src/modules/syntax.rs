@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use regorus::unstable::{AssignOp, Expr, Literal, Parser, Query, Ref, Rule, RuleHead, Span};
+use regorus::unstable::{AssignOp, Expr, Literal, Parser, Query, Ref, Rule, RuleBody, RuleHead, Span};
 
 /// One definition of a rule or a function.
 pub(crate) struct Definition<'m> {
@@ -17,6 +17,8 @@ pub(crate) struct Definition<'m> {
     /// The objects that it matches values against.
     pub(crate) object_patterns: Vec<&'m Span>,
     pub(crate) negations: Vec<Negation<'m>>,
+    /// The values for which OPA tries something else if they are undefined: an `else`, or the next iteration.
+    pub(crate) fallible_values: Vec<&'m Expr>,
     pub(crate) kind: DefinitionKind,
 }
 
@@ -49,6 +51,8 @@ impl<'m> Definition<'m> {
                     definition.visit_all(body.assign.iter().map(|assign| &assign.value));
                     definition.visit_query(&body.query);
                 }
+
+                definition.find_fallible_values(head, bodies);
                 definition
             }
         }
@@ -85,7 +89,32 @@ impl<'m> Definition<'m> {
             modifiers: Vec::new(),
             object_patterns: Vec::new(),
             negations: Vec::new(),
+            fallible_values: Vec::new(),
             kind,
+        }
+    }
+
+    fn find_fallible_values(&mut self, head: &'m RuleHead, bodies: &'m [RuleBody]) {
+        let (RuleHead::Compr { assign: head_value, .. } | RuleHead::Func { assign: head_value, .. }) = head else {
+            return;
+        };
+
+        let is_unbound = |index: &Expr| variable(index).is_some_and(|name| name == "_" || !self.locals.contains(name));
+        let has_wildcard = self
+            .expressions
+            .iter()
+            .any(|expression| matches!(expression, Expr::RefBrack { index, .. } if is_unbound(index)));
+
+        for (position, body) in bodies.iter().enumerate() {
+            let mut literals = body.query.stmts.iter().map(|statement| &statement.literal);
+            let iterates = has_wildcard
+                || literals.any(|literal| matches!(literal, Literal::SomeIn { .. } | Literal::SomeVars { .. }));
+            let has_else = bodies.get(position + 1).is_some_and(|next| next.is_else);
+
+            let assign = if body.is_else { &body.assign } else { head_value };
+            if let Some(assign) = assign.as_ref().filter(|_| iterates || has_else) {
+                self.fallible_values.push(&assign.value);
+            }
         }
     }
 

@@ -8,7 +8,7 @@ use regorus::unstable::{Expr, Module, Ref, Span};
 use super::error::{SiteModuleError, SiteProblem};
 use crate::input::Input;
 use crate::modules::SITE_PACKAGE;
-use crate::modules::subset::{self, SubsetError};
+use crate::modules::subset::{self, BoundVariables, SubsetError};
 use crate::modules::syntax::{Definition, DefinitionKind, components, input_field, root, variable};
 
 const DENY: &str = "deny";
@@ -38,6 +38,10 @@ pub(super) fn check(module: &Module) -> Result<BTreeSet<String>, SiteModuleError
     let functions = functions.map(|function| components(function.head).join(".")).collect();
     for definition in &definitions {
         check_definition(definition, &functions)?;
+
+        if let Some(value) = BoundVariables::new(definition, &BTreeSet::new()).find_undefined_value(definition) {
+            return Err(error_at(value.span(), SubsetError::UndefinedValue.into()));
+        }
     }
 
     check_dependencies(&definitions)?;
@@ -62,6 +66,7 @@ fn check_definition(definition: &Definition<'_>, functions: &BTreeSet<String>) -
     for expression in &definition.expressions {
         let result = match expression {
             Expr::Call { fcn, params, .. } => check_call(fcn, params, functions),
+            Expr::Number { .. } => subset::check_number(expression).map_err(SiteProblem::from),
             _ if variable(expression) == Some("data") => Err(SiteProblem::Document),
             _ => check_field(expression),
         };
