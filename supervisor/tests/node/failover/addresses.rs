@@ -1,9 +1,11 @@
 //! Which addresses get traffic.
 
+use std::io::{self, Read};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use nova_testkit::upstream::tls::{LeafCert, TlsUpstream, serve_h2, server_tls_config, uri};
+use nova_testkit::http::h2;
+use nova_testkit::upstream::tls::{LeafCert, TlsUpstream, UpstreamConn, serve_h2, server_tls_config, uri};
 use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_B, POD_X, Upstream, metrics, pki, wait_until};
 use serde_json::json;
 
@@ -171,7 +173,7 @@ fn cancelled_dials_eject_hung_address() {
     wait_until("the address is ejected", || {
         let stream = client.start();
         std::thread::sleep(std::time::Duration::from_millis(300));
-        client.h2.reset(stream, nova_testkit::http::h2::CANCEL);
+        client.h2.reset(stream, h2::CANCEL);
         !node.audit_matching(|record| record["dest_skipped"][0]["addr"] == hung.address).is_empty()
     });
 }
@@ -192,6 +194,22 @@ fn hung_handshakes_hold_up_no_dials() {
     assert!(node.audit_matching(|record| record["reason"] == "upstream_timeout").is_empty());
 }
 
+/// Records each request of an HTTP/2 connection, and sends nothing. It does not even acknowledge a ping.
+fn record_silently(connection: &UpstreamConn, stream: &mut impl Read) -> io::Result<()> {
+    stream.read_exact(&mut [0; h2::PREFACE.len()])?;
+
+    loop {
+        let mut header = [0; 9];
+        stream.read_exact(&mut header)?;
+        let length = u32::from_be_bytes([0, header[0], header[1], header[2]]);
+        stream.read_exact(&mut vec![0; length as usize])?;
+
+        if header[3] == h2::HEADERS {
+            connection.record(String::new());
+        }
+    }
+}
+
 #[test]
 fn dead_connection_retires_its_siblings() {
     let node = Node::start_with(NodeOptions { workers: 1, ..options("NET.81") });
@@ -199,8 +217,7 @@ fn dead_connection_retires_its_siblings() {
     let hangs = Arc::new(AtomicBool::new(true));
     let replica = TlsUpstream::start(&node.addr(81, GRPC_PORT), config, move |connection, mut tls| {
         if hangs.swap(false, Ordering::SeqCst) {
-            connection.record(String::new());
-            return drop(std::io::copy(&mut tls, &mut std::io::sink()));
+            return drop(record_silently(connection, &mut tls));
         }
         serve_h2(connection, tls, |_, _| vec![(":status", "200")]);
     });
@@ -209,7 +226,7 @@ fn dead_connection_retires_its_siblings() {
     let mut stuck = GrpcClient::new(&node, POD_X);
     (0..100).for_each(|_| _ = stuck.start());
     let mut client = GrpcClient::new(&node, POD_X);
-    wait_until("the first connection is open", || served(&replica) == 1);
+    wait_until("the first connection is full", || served(&replica) == 100);
 
     let mut first = None;
     wait_until("the healthy connection is replaced", || {
