@@ -587,19 +587,30 @@ segment_ok("*", actual) if {
 
 # ---- Decision: the lowest rank wins, and ranks are unique within a tenant
 
-# A disabled rule grants nothing, but remains a candidate.
-enabled(rule) if object.get(rule, "disabled", false) == false
+usable := {rule.rank: rule | some rule in candidates}
 
-usable := {rule.rank: rule | some rule in candidates; enabled(rule)}
-
-opaque := {rule.rank: rule | some rule in candidates; rule.l4 == true; enabled(rule); filters_ok(rule)}
+opaque := {rule.rank: rule | some rule in candidates; rule.l4 == true; filters_ok(rule)}
 
 # Not used by `decision`. Query it with OPA to list every rule that matches a request's head.
 matched := {rule.rank: rule | some rule in usable; l7_ok(rule)}
 
 # Everything that a request's decision needs from the data. The supervisor caches it for requests
 # without a token, so it must not depend on the method, path or upgrade.
-pair := {"mode": mode, "candidates": candidates, "usable": ranked, "reads_content": count(content_rules) > 0}
+pair := {
+	"mode": mode,
+	"candidates": candidates,
+	"usable": ranked,
+	"auditing": auditing,
+	"reads_content": count(content_rules) > 0,
+}
+
+# A rule with a credential never allows a request that it does not match.
+auditing := [rule |
+	some rule in ranked
+	rule.audit == true
+	object.get(rule, "credential", "") == ""
+	object.get(rule, "l4", false) == false
+]
 
 content_rules := [rule | some rule in usable; some key in ["mcp", "refuses"]; rule[key]]
 
@@ -636,17 +647,11 @@ decide_request(rules, shortlist) := granted(matching[0]) if {
 	count(matching) > 0
 } else := denied("no_grant") if {
 	count(rules.candidates) == 0
-} else := would_deny(unfiltered[0]) if {
-	# Redundant fast path, so that a denial does not visit every rule.
-	rules.usable[0].audit == true
-
-	# Audit mode allows an unmatched request only if every candidate is a usable audit rule without a
-	# credential. Their filters still apply.
-	audited := [rule | some rule in rules.usable; rule.audit == true; object.get(rule, "credential", "") == ""]
-	count(audited) == count(rules.candidates)
-	auditable(rules)
-	unfiltered := [rule | some rule in audited; filters_ok(rule)]
-	count(unfiltered) > 0
+} else := would_deny(accepting[0]) if {
+	# A rule in audit mode allows the other requests of its pair. Its own filters and path options still apply.
+	object.get(input, "upgrade", "") == ""
+	accepting := [rule | some rule in rules.auditing; filters_ok(rule); options_ok(rule); override_ok(rule)]
+	count(accepting) > 0
 } else := denied("malformed") if {
 	input.method_override == "(invalid)"
 	count([rule | some rule in rules.candidates; override_ok(rule)]) == 0

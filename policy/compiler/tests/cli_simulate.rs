@@ -130,7 +130,6 @@ fn reports_records_that_cannot_be_judged() {
         ("unseen_requests", record(&tunnel, "rule")),
         ("unseen_token", record(&ingress, "no_grant")),
         ("unseen_token", record(&with(ingress, "jwt", json!({"issuer": "https://id.test"})), "rule")),
-        ("unseen_port", record(&request("web.test", "/"), "no_grant")),
     ];
 
     let mut cases: Vec<_> = cases.iter().map(|(cause, record)| (*cause, record.to_string())).collect();
@@ -197,5 +196,30 @@ fn simulates_site_modules() {
     {
         fs::write(dir.join("log"), format!("{}\n", record(&request("a", "/new/a"), reason))).unwrap();
         assert_eq!(exit_code(&run_line(dir, &format!("{SIMULATE} {option} log"))), Some(code), "{reason} {option}");
+    }
+}
+
+#[test]
+fn judges_plaintext_and_port() {
+    let dir = fixture();
+    let rules = "
+  - {id: any, tenant: t, from: {workload: x}, to: {external: '*', port: 8080}}
+  - {id: git, tenant: t, from: {workload: x}, to: {external: git.test, port: 22}}
+  - {id: api, tenant: t, from: {workload: x}, to: {external: api.test, port: 443}, http: {}}
+";
+    fs::write(dir.path().join("rules.yaml"), format!("{RULES}{rules}")).unwrap();
+
+    let plain = |port: u16| with(request("api.test", "/"), "dest_port", port);
+    let ssh =
+        json!({"direction": "egress", "phase": "opaque", "source": "t/x", "dest_host": "git.test", "dest_port": 22});
+    let denied_ssh = with(with(record(&ssh, "tls_required"), "rule", "old"), "verdict", "deny");
+
+    for (record, expected) in [
+        (record(&plain(8080), "rule"), "1 newly denied"),
+        (denied_ssh, "1 newly allowed"),
+        (record(&plain(80), "no_grant"), "1 newly allowed"),
+    ] {
+        let text = String::from_utf8(simulate(dir.path(), &lines(&[record]), "").stdout).unwrap();
+        assert!(text.contains(expected), "{text}");
     }
 }

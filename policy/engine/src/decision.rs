@@ -14,7 +14,7 @@ use crate::path::Ambiguity;
 pub struct Decision {
     /// Whether the connection or request may proceed.
     pub allow: bool,
-    /// Set if it is allowed only because the tenant, or every rule of the pair, is in audit mode.
+    /// Set if it is allowed only because the tenant or a rule of the pair is in audit mode.
     #[serde(rename = "audit")]
     pub would_deny: bool,
     /// ID of the granting rule. Empty if there is none, and in the connect phase.
@@ -74,7 +74,7 @@ pub enum DecisionReason {
     Rule,
     /// The pair has at least one rule, so the connection is allowed.
     Connect,
-    /// No rule matched, but the tenant or all rules of the pair are in audit mode.
+    /// No rule matched, but the tenant or a rule of the pair is in audit mode.
     WouldDeny,
     /// The pair has no rule.
     NoGrant,
@@ -105,6 +105,8 @@ pub enum DecisionReason {
     Ceiling,
     /// A site module denies a call that the policy allows.
     SiteDenied,
+    /// The policy allows the call, but not in plaintext. Only a simulation, which knows the call's past, decides this.
+    TlsRequired,
     /// The engine failed, exceeded its budget or returned an invalid decision.
     EngineError,
 }
@@ -122,7 +124,7 @@ impl DecisionReason {
 
     /// Parses a reason code, accepting only those that an engine may return.
     pub(crate) fn from_engine(code: &str) -> Option<Self> {
-        code.parse().ok().filter(|reason| !matches!(reason, Self::EngineError | Self::SiteDenied))
+        code.parse().ok().filter(|reason| !matches!(reason, Self::EngineError | Self::SiteDenied | Self::TlsRequired))
     }
 }
 
@@ -135,6 +137,7 @@ impl From<DecisionReason> for Reason {
             DecisionReason::NoGrant => Self::NoGrant,
             DecisionReason::Ceiling => Self::Ceiling,
             DecisionReason::SiteDenied => Self::SiteDenied,
+            DecisionReason::TlsRequired => Self::TlsRequired,
             DecisionReason::L7Mismatch => Self::L7Mismatch,
             DecisionReason::EscapedSlash => Self::EscapedSlash,
             DecisionReason::EscapedPercent => Self::EscapedPercent,

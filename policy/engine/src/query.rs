@@ -16,12 +16,9 @@ use crate::explain::hints;
 use crate::input::{Input, McpMessage, Peer};
 use crate::method_guard::{INVALID_OVERRIDE, MethodError};
 use crate::path::{CanonicalPath, PathError};
-use crate::transport::{PortClaim, app_tls_input};
+use crate::transport::{HTTP_PORT, HTTPS_PORT, app_tls_input, choose_port};
 use crate::{method_guard, reference, suggest};
 
-/// Default port for external destinations.
-const DEFAULT_PORT: u16 = 443;
-const HTTP_PORT: u16 = 80;
 /// Placeholder for the caller's address when no rule depends on it.
 const ANY_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
@@ -39,6 +36,8 @@ pub struct Query {
     uses_tls: Option<bool>,
     /// From a final `tool=NAME` or `mcp_method=NAME`.
     message: Option<McpMessage>,
+    /// Whether [`Query::map_destination`] has chosen the host and the port.
+    is_routed: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,6 +80,9 @@ pub enum QueryError {
          set `tls: intercept`"
     )]
     TlsToWorkload(String),
+    /// The URL has no TLS, and its rule carries nothing else. Holds the remedy.
+    #[error("this call is denied with tls_required: {0}")]
+    TlsRequired(String),
     /// The caller is not a workload, SPIFFE ID or IP address.
     #[error("{0:?} is not a workload, SPIFFE ID or IP address")]
     Caller(String),
@@ -179,7 +181,16 @@ impl Query {
 
         let (from, source_ip) = parse_caller(from.trim())?;
         let to = to.split_once('/').map_or_else(|| to.to_owned(), |(tenant, name)| format!("{name}.{tenant}.nova"));
-        Ok(Self { from, source_ip, to, port: port.map(str::to_owned), operation, uses_tls: None, message: None })
+        Ok(Self {
+            from,
+            source_ip,
+            to,
+            port: port.map(str::to_owned),
+            operation,
+            uses_tls: None,
+            message: None,
+            is_routed: false,
+        })
     }
 }
 
@@ -231,12 +242,14 @@ impl Query {
     /// written, the host, the port, and whether the call uses UDP.
     pub fn map_destination(&mut self, map: impl FnOnce(&str, &Host, u16, bool) -> Option<(Host, u16)>) {
         let Caller::Workload(caller) = &self.from else { return };
-        let port = self.port.as_deref().map_or(Ok(HTTP_PORT), parse_port);
+        let default_port = if self.uses_tls == Some(true) { HTTPS_PORT } else { HTTP_PORT };
+        let port = self.port.as_deref().map_or(Ok(default_port), parse_port);
         let Ok(port) = port else { return };
         let Ok(host) = Host::parse(&self.to) else { return };
         if let Some((host, port)) = map(caller, &host, port, self.operation == Operation::Udp) {
             self.to = host.to_string();
             self.port = Some(port.to_string());
+            self.is_routed = true;
         }
     }
 
@@ -252,21 +265,16 @@ impl Query {
         Ok(Self { uses_tls: Some(uses_tls), ..query })
     }
 
-    /// Returns whether the supervisor sends this `http://` URL, which has no port, to port 443.
-    fn is_upgraded(&self, policy: &Policy, source: &str, host: &Host) -> bool {
-        let data = policy.data();
-        let http = self.apply_operation(Input::egress_connect(source, host, HTTP_PORT));
-        let https = self.apply_operation(Input::egress_connect(source, host, DEFAULT_PORT));
-
-        match PortClaim::of_http(data, &http, &policy.preview(&http)) {
-            PortClaim::None => !reference::candidates(data, &https).is_empty(),
-            claim => PortClaim::of_https(data, &https, &policy.preview(&https)) > claim,
-        }
-    }
-
     /// Returns the input that decides the call at egress. TLS that is not intercepted is an opaque stream.
     fn deciding_input(&self, policy: &Policy, connect: Input) -> Result<Input, QueryError> {
-        if self.uses_tls != Some(true) || hints::intercepts(policy, &connect) {
+        if self.uses_tls == Some(false) {
+            let request = self.apply_operation(connect);
+            return match hints::tls_required_hint(policy.data(), &request, &policy.preview(&request)) {
+                Some(hint) => Err(QueryError::TlsRequired(hint)),
+                None => Ok(request),
+            };
+        }
+        if self.uses_tls.is_none() || hints::intercepts(policy, &connect) {
             return Ok(self.apply_operation(connect));
         }
         if hints::is_http_port(policy, &connect) {
@@ -281,7 +289,7 @@ impl Query {
     /// input for each.
     ///
     /// # Errors
-    /// Fails if neither end runs on the node, if a workload refuses the URL's TLS, or if the port or a required
+    /// Fails if neither end runs on the node, if the destination refuses the URL's scheme, or if the port or a required
     /// address cannot be determined.
     pub fn inputs(&self, policy: &Policy, addresses: &dyn Fn(&str) -> Vec<IpAddr>) -> Result<Vec<Input>, QueryError> {
         let data = policy.data();
@@ -398,10 +406,10 @@ impl Query {
                     ports.iter().find(|(name, _)| name == text).map(|(_, number)| *number).ok_or_else(port_error)?
                 }
             },
-            None if self.uses_tls == Some(false) && !self.is_upgraded(policy, source, &host) => HTTP_PORT,
-            None if self.uses_tls.is_some() => DEFAULT_PORT,
+            None if self.uses_tls == Some(false) => HTTP_PORT,
+            None if self.uses_tls.is_some() => HTTPS_PORT,
             None => match ports.as_slice() {
-                [] => DEFAULT_PORT,
+                [] => HTTPS_PORT,
                 [(_, only)] => *only,
                 _ => return Err(port_error()),
             },
@@ -409,7 +417,8 @@ impl Query {
 
         Ok(match self.operation {
             Operation::Udp => Input::egress_udp(source, &host, port),
-            _ => Input::egress_connect(source, &host, port),
+            _ if self.is_routed => Input::egress_connect(source, &host, port),
+            _ => Input::egress_connect(source, &host, choose_port(data, source, &host, port, |_| None)),
         })
     }
 

@@ -79,15 +79,10 @@ fn decide_in_audit_mode(data: &NodeData, candidates: &[&RuleEntry], input: &Inpu
     let is_short_name = matches!(input.host().map(Host::kind), Some(HostKind::Workload { tenant: None, .. }));
 
     // A request connects in the same way as those that its pair's rules allow.
-    match usable(candidates, input).next() {
+    match candidates.first() {
         Some(rule) if input.phase() == Phase::Request && (is_open || is_short_name) => Some(would_deny(&rule.id)),
         _ => is_open.then(|| would_deny(AUDIT_RULE)),
     }
-}
-
-/// Returns the candidates that are not disabled.
-fn usable<'d>(candidates: &[&'d RuleEntry], input: &Input) -> impl Iterator<Item = &'d RuleEntry> {
-    candidates.iter().copied().filter(|rule| all_hold(ConditionScope::Grant, rule, input))
 }
 
 pub(crate) fn has_literal_path(input: &Input) -> bool {
@@ -113,19 +108,16 @@ fn any_host_rules<'d>(data: &'d NodeData, input: &Input) -> Vec<&'d RuleEntry> {
 }
 
 fn decide_by_rules(candidates: &[&RuleEntry], input: &Input) -> Decision {
-    let mut usable = usable(candidates, input);
+    let mut rules = candidates.iter();
     match input.phase() {
-        Phase::Connect if usable.next().is_some() => {
-            Decision { allow: true, ..Decision::deny(DecisionReason::Connect) }
-        }
-        Phase::Connect => Decision::deny(DecisionReason::NoGrant),
         _ if candidates.is_empty() => Decision::deny(DecisionReason::NoGrant),
-        Phase::Opaque => match usable.find(|rule| rule.l4 && rule.filters_accept(input)) {
+        Phase::Connect => Decision { allow: true, ..Decision::deny(DecisionReason::Connect) },
+        Phase::Opaque => match rules.find(|rule| rule.l4 && rule.filters_accept(input)) {
             Some(rule) => allow_by(rule),
             None => Decision::deny(DecisionReason::NeedsOpaqueGrant),
         },
         Phase::Request => {
-            usable.find_map(|rule| decide_match(rule, input)).unwrap_or_else(|| decide_mismatch(candidates, input))
+            rules.find_map(|rule| decide_match(rule, input)).unwrap_or_else(|| decide_mismatch(candidates, input))
         }
     }
 }
@@ -315,21 +307,19 @@ fn allow_by(rule: &RuleEntry) -> Decision {
 
 /// Decides a request that no rule matched.
 ///
-/// It is allowed only if every rule of the pair is in audit mode, is not disabled and injects no
-/// credential, and the request is not an upgrade to an opaque stream. It must also pass the filters of one rule.
+/// A rule in audit mode allows it, unless it is an upgrade to an opaque stream. The filters and the path options of
+/// that rule still apply.
 fn decide_mismatch(candidates: &[&RuleEntry], input: &Input) -> Decision {
     if let Some(reason) = condition_denial(candidates, input) {
         return Decision::deny(reason);
     }
 
-    let is_audit_only =
-        |rule: &&RuleEntry| rule.audit && rule.credential.is_empty() && all_hold(ConditionScope::Grant, rule, input);
-    let audit = input.upgrade().is_none() && candidates.iter().all(is_audit_only);
-    if audit && let Some(rule) = candidates.iter().find(|rule| rule.filters_accept(input)) {
+    let mut auditing = candidates.iter().filter(|rule| rule.audits() && input.upgrade().is_none());
+    if let Some(rule) = auditing.find(|rule| rule.filters_accept(input) && condition_denial(&[rule], input).is_none()) {
         return would_deny(&rule.id);
     }
 
-    let refused = input.carries().find(|content| usable(candidates, input).any(|rule| rule.refuses(*content)));
+    let refused = input.carries().find(|content| candidates.iter().any(|rule| rule.refuses(*content)));
     Decision::deny(match refused {
         Some(content) => content.into(),
         None if input.mcp_method().is_some() => DecisionReason::McpMismatch,

@@ -1,148 +1,225 @@
 //! Chooses how a call travels when several rules apply to its destination. Nothing here allows a call.
+//!
+//! An app may send plaintext and rely on a rule to add TLS. So the port ([`choose_port`]) and the use of TLS
+//! ([`plaintext_handling`]) depend on the caller's rules for the host, and never on the request. A rule that adds TLS
+//! counts even if a ceiling forbids it or it is not in force.
 
 use std::cmp::Reverse;
 
+use nova_audit::NetworkRecord;
 use nova_model::host::{Host, HostKind};
 
 use crate::data::{ANY_HOST, AUDIT_RULE, AppCredentials, EgressTarget, NodeData, RuleEntry, Specificity, UpstreamTls};
-use crate::decision::{Decision, DecisionReason};
+use crate::decision::Decision;
 use crate::input::{FilteredContent, Input};
-use crate::method_guard::INVALID_OVERRIDE;
-use crate::path::{Ambiguity, INVALID_PATH};
 use crate::reference;
 
+/// The port of an `http://` URL that names none (RFC 9110, section 4.2.1).
+pub const HTTP_PORT: u16 = 80;
+/// The port of an `https://` URL that names none (RFC 9110, section 4.2.2).
+pub const HTTPS_PORT: u16 = 443;
+
 /// The rules that compete for a tunnel, whose handling is chosen before any of its requests is known.
-pub struct TunnelRules<'d>(Vec<TunnelRule<'d>>);
+pub struct TunnelRules<'d> {
+    rules: Vec<TunnelRule<'d>>,
+    /// The target that the tenant's audit mode offers, if there is no rule.
+    audit_target: Option<EgressTarget>,
+}
 
 struct TunnelRule<'d> {
     entry: &'d RuleEntry,
     target: &'d EgressTarget,
 }
 
-/// The strength of one port's claim to a request that names no port, from the weakest to the strongest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum PortClaim {
-    /// No rule applies to the port.
-    None,
-    /// The port has rules, which deny the request.
-    Denied,
-    /// Only audit mode allows the request.
-    Audited(Specificity),
-    /// A rule allows the request.
-    Allowed(Specificity),
+/// The treatment of an app's plaintext under a target that does not add TLS by itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PlaintextHandling {
+    /// It leaves as it is.
+    Forward,
+    /// It leaves as it is, but only because the tenant is in audit mode.
+    WouldDeny,
+    /// Another rule adds TLS for this host and port. A request gets TLS too, and a tunnel must carry the app's own.
+    AddTls,
+    /// A request is denied, and a tunnel must carry the app's own TLS.
+    Deny,
+}
+
+impl PlaintextHandling {
+    /// Returns whether plaintext leaves as it is.
+    pub fn forwards(self) -> bool {
+        matches!(self, Self::Forward | Self::WouldDeny)
+    }
 }
 
 impl<'d> TunnelRules<'d> {
     /// Finds the rules for the destination of `input`. There are none beyond a ceiling.
     pub fn new(data: &'d NodeData, input: &Input) -> Self {
         if data.exceeded_ceiling(input).is_some() {
-            return Self(Vec::new());
-        }
-
-        let mut rules = Vec::new();
-        for entry in reference::candidates(data, input).into_iter().filter(|entry| !entry.disabled) {
-            rules.extend(rule_target(data, input, &entry.id).map(|target| TunnelRule { entry, target }));
+            return Self { rules: Vec::new(), audit_target: None };
         }
 
         // The rules for one host stay in rank order, so that a tunnel and a request prefer the same one.
+        let mut rules: Vec<_> = rules_for(data, input).collect();
         rules.sort_by_key(|rule| Reverse(rule.target.specificity()));
-        Self(rules)
+
+        let audit_target = if rules.is_empty() { data.audit_target(input) } else { None };
+        Self { rules, audit_target }
     }
 
     /// Returns whether no rule can allow the tunnel.
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.rules.is_empty()
+    }
+
+    /// Returns whether the destination is a workload.
+    pub fn leads_to_workload(&self) -> bool {
+        let mut targets = self.rules.iter().map(|rule| rule.target).chain(&self.audit_target);
+        targets.any(is_workload)
     }
 
     /// Returns whether the tunnel's requests are authorized one by one, even if some rule allows opaque bytes.
+    ///
+    /// Audit mode also inspects a workload's HTTP port, so that its requests are logged, and so that the tunnel
+    /// survives the rules which are written for them.
     pub fn inspects(&self) -> bool {
-        self.0.first().is_some_and(|rule| !rule.entry.l4) || self.intercepts()
+        let Some(first) = self.rules.first() else { return self.audit_target.as_ref().is_some_and(is_http_port) };
+
+        // The callee's supervisor authorizes the requests of an opaque tunnel to a workload.
+        let is_left_to_callee = self.rules.iter().any(|rule| rule.entry.l4 && is_workload(rule.target));
+        (!first.entry.l4 && !is_left_to_callee) || self.intercepts()
     }
 
     /// Returns whether the supervisor terminates the app's TLS.
     pub fn intercepts(&self) -> bool {
-        let mut rules = self.0.iter().filter(|rule| !rule.entry.is_tcp_certificate_rule());
+        let mut rules = self.rules.iter().filter(|rule| !rule.entry.is_tcp_certificate_rule());
 
         // Passthrough must not take a credential from the requests that have one.
         let has_credential = rules.clone().any(|rule| !rule.entry.credential.is_empty());
         let deciding = rules.find(|rule| rule.target.intercepts() || (rule.passes_tls() && !has_credential));
         deciding.is_some_and(|rule| rule.target.intercepts())
     }
-
-    /// Returns whether the supervisor adds TLS under some rule.
-    pub fn adds_tls(&self) -> bool {
-        self.0.iter().any(|rule| adds_tls(rule.target))
-    }
-
-    /// Returns whether these rules, which are for port 443, take over a tunnel to port 80, whose rules are `plain`.
-    pub fn upgrades(&self, plain: &Self) -> bool {
-        let Some(own) = self.0.iter().find(|rule| adds_tls(rule.target)) else { return false };
-        plain.0.first().is_none_or(|other| other.target.specificity() < own.target.specificity())
-    }
 }
 
 impl TunnelRule<'_> {
     /// Returns whether the rule forwards the app's TLS unread. A workload's HTTP port accepts none.
     fn passes_tls(&self) -> bool {
-        self.entry.l4 && (self.target.is_opaque_port() || !matches!(self.target, EgressTarget::Workload { .. }))
+        self.entry.l4 && !is_http_port(self.target)
     }
 }
 
-impl PortClaim {
-    /// Returns the claim of port 80, given the `decision` for the request `input` on it.
-    pub fn of_http(data: &NodeData, input: &Input, decision: &Decision) -> Self {
-        let decision = &before_site_modules(data, input, decision);
-        let target = rule_target(data, input, &decision.rule_id);
-        let specificity = target.map_or(Specificity::Wildcard(0), EgressTarget::specificity);
-
-        match decision.reason {
-            DecisionReason::Rule => Self::Allowed(specificity),
-            DecisionReason::NeedsMcpMessage => Self::Allowed(Specificity::Exact),
-            DecisionReason::WouldDeny => Self::Audited(specificity),
-            DecisionReason::NoGrant | DecisionReason::Ceiling => Self::None,
-            _ => Self::Denied,
-        }
+/// Returns the port to which a TCP call of `source` to `host` and `port` goes: 443 instead of 80, or else `port`.
+///
+/// Every way of calling asks here. `route` returns the host and port that the policy evaluates instead of `host` and
+/// the given port, if a Service has that name or address.
+pub fn choose_port(
+    data: &NodeData,
+    source: &str,
+    host: &Host,
+    port: u16,
+    route: impl Fn(u16) -> Option<(Host, u16)>,
+) -> u16 {
+    if port != HTTP_PORT {
+        return port;
     }
 
-    /// Returns the claim of port 443, which gets the request if its claim is the stronger one. It can allow the request
-    /// only if one of its rules adds TLS.
-    pub fn of_https(data: &NodeData, input: &Input, decision: &Decision) -> Self {
-        let decision = &before_site_modules(data, input, decision);
-        if decision.allow && !TunnelRules::new(data, input).adds_tls() {
-            return Self::None;
-        }
-        if decision.reason == DecisionReason::Ceiling && !reference::candidates(data, input).is_empty() {
-            return Self::Denied;
-        }
+    let input_for = |port| match route(port) {
+        Some((host, port)) => Input::egress_connect(source, &host, port),
+        None => Input::egress_connect(source, host, port),
+    };
 
-        // A request must not lose its TLS only because a rule for port 80 does not check its target or override.
-        let claim = Self::of_http(data, input, decision);
-        if is_ambiguous(input) {
-            let rules = TunnelRules::new(data, input);
-            if let Some(rule) = rules.0.iter().find(|rule| adds_tls(rule.target)) {
-                return claim.max(Self::Allowed(rule.target.specificity()));
-            }
-        }
+    let is_upgraded = match tls_specificity(data, &input_for(HTTPS_PORT)) {
+        Some(secure) => !overrides_upgrade(data, &input_for(HTTP_PORT), secure),
+        // The ports of a Service may lead to different servers.
+        None => workload_defaults_to_443(data, source, host) && route(HTTP_PORT).is_none(),
+    };
+    if is_upgraded { HTTPS_PORT } else { HTTP_PORT }
+}
 
-        claim
+/// Returns the input that `data` would give the call of `record` now, whose input was `input`. Only the port can differ.
+pub fn repeated_input(data: &NodeData, input: &Input, record: &NetworkRecord) -> Input {
+    let Some((host, port)) = input.host().zip(input.dest_port()) else { return input.clone() };
+
+    let is_routed_workload = !record.dest_service.is_empty() && matches!(host.kind(), HostKind::Workload { .. });
+    if input.is_udp() || is_routed_workload {
+        return input.clone();
+    }
+
+    let dialed_port = if record.upgraded { HTTP_PORT } else { port };
+    input.clone().with_dest_port(choose_port(data, input.subject(), host, dialed_port, |_| None))
+}
+
+/// Returns the treatment of the app's plaintext in the call `input`, whose [`dial_target`] is `target`.
+pub fn plaintext_handling(data: &NodeData, input: &Input, target: &EgressTarget) -> PlaintextHandling {
+    let Some((host, port)) = input.host().zip(input.dest_port()) else { return PlaintextHandling::Forward };
+    if target.originates_tls() || target.is_udp() {
+        return PlaintextHandling::Forward;
+    }
+
+    // Such a call was decided before the host got its rule for port 443.
+    if choose_port(data, input.subject(), host, port, |_| None) != port {
+        return PlaintextHandling::Deny;
+    }
+
+    // A tunnel is dialed before its first bytes are known, so any of its rules may consent to them.
+    let tunnels: Vec<_> = rules_for(data, input).filter(|rule| rule.entry.l4).map(|rule| rule.target).collect();
+    let has_tls_none =
+        has_tls(target, UpstreamTls::None) || tunnels.iter().any(|own| has_tls(own, UpstreamTls::Optional));
+    if has_tls_none {
+        return PlaintextHandling::Forward;
+    }
+
+    if tls_specificity(data, input).is_some() {
+        return PlaintextHandling::AddTls;
+    }
+
+    let is_named = tunnels.iter().any(|own| own.specificity() == Specificity::Exact);
+    let is_audited = port != HTTPS_PORT && data.is_open_in_audit_mode(input);
+    if port == HTTP_PORT || is_named || (is_audited && tunnels.is_empty()) {
+        PlaintextHandling::Forward
+    } else if is_audited {
+        PlaintextHandling::WouldDeny
+    } else {
+        PlaintextHandling::Deny
     }
 }
 
-/// Returns whether servers may disagree on the path or the method of the request `input`.
-fn is_ambiguous(input: &Input) -> bool {
-    let path = input.path().unwrap_or_default();
-    path == INVALID_PATH
-        || Ambiguity::all_in(path).next().is_some()
-        || input.method_override() == Some(INVALID_OVERRIDE)
+/// Returns the most specific host for which a rule adds TLS at the destination of `input`.
+fn tls_specificity(data: &NodeData, input: &Input) -> Option<Specificity> {
+    let inactive = data.inactive_tls_rules(input.subject(), input.host()?);
+    let inactive = inactive.filter(|rule| Some(rule.port) == input.dest_port());
+    let mut best = inactive.map(|rule| Specificity::new(&rule.host)).max();
+
+    for rule in rules_for(data, input).filter(|rule| has_tls(rule.target, UpstreamTls::Originate)) {
+        best = best.max(Some(rule.target.specificity()));
+        if best == Some(Specificity::Exact) {
+            break;
+        }
+    }
+
+    best
 }
 
-/// Returns whether `host` is a workload for which `source` has rules on the HTTP port 443, and none on port 80. A fixed
-/// dependency on port 80 then leads to port 443, like a URL without a port.
-pub fn workload_defaults_to_443(data: &NodeData, source: &str, host: &Host) -> bool {
-    let rules_for = |port| TunnelRules::new(data, &Input::egress_connect(source, host, port));
-    let is_http = |target: &EgressTarget| matches!(target, EgressTarget::Workload { .. }) && !target.is_opaque_port();
+/// Returns whether a rule keeps the call `plain` on port 80, although one for the host `secure` adds TLS on port 443.
+///
+/// `"*"` names no host, so it gets only the calls for which port 80 has no rule.
+fn overrides_upgrade(data: &NodeData, plain: &Input, secure: Specificity) -> bool {
+    let mut targets = rules_for(data, plain).map(|rule| rule.target);
+    targets.any(|target| secure == Specificity::ANY_HOST || target.specificity() > secure || is_workload(target))
+}
 
-    rules_for(80).is_empty() && rules_for(443).0.iter().any(|rule| is_http(rule.target))
+/// Returns whether `host` is a workload for which `source` has rules on the HTTP port 443, and no access to port 80.
+fn workload_defaults_to_443(data: &NodeData, source: &str, host: &Host) -> bool {
+    let input_for = |port| Input::egress_connect(source, host, port);
+
+    rules_for(data, &input_for(HTTPS_PORT)).any(|rule| is_http_port(rule.target))
+        && rules_for(data, &input_for(HTTP_PORT)).next().is_none()
+        && !data.audits_declared_port(source, host, HTTP_PORT)
+}
+
+/// Returns the rules for the destination of `input` in rank order, whatever the ceilings allow.
+fn rules_for<'d>(data: &'d NodeData, input: &Input) -> impl Iterator<Item = TunnelRule<'d>> {
+    let entries = reference::candidates(data, input).into_iter();
+    entries.filter_map(move |entry| Some(TunnelRule { entry, target: rule_target(data, input, &entry.id)? }))
 }
 
 /// Returns the opaque input that decides a stream to the destination of `input` in which the app starts TLS.
@@ -181,15 +258,18 @@ pub fn dial_target(data: &NodeData, input: &Input, decision: &Decision) -> Optio
     Some(target)
 }
 
-/// A site module must not choose the port, or denying a request on 443 could send it to port 80 without TLS.
-fn before_site_modules(data: &NodeData, input: &Input, decision: &Decision) -> Decision {
-    if decision.site_message.is_none() { decision.clone() } else { reference::decide(data, input) }
-}
-
 fn rule_target<'d>(data: &'d NodeData, input: &Input, rule_id: &str) -> Option<&'d EgressTarget> {
     data.target(input.subject(), rule_id, input.host()?, input.dest_port()?)
 }
 
-fn adds_tls(target: &EgressTarget) -> bool {
-    matches!(target, EgressTarget::External { tls: UpstreamTls::Originate, .. })
+fn has_tls(target: &EgressTarget, mode: UpstreamTls) -> bool {
+    matches!(target, EgressTarget::External { tls, .. } if *tls == mode)
+}
+
+fn is_workload(target: &EgressTarget) -> bool {
+    matches!(target, EgressTarget::Workload { .. })
+}
+
+fn is_http_port(target: &EgressTarget) -> bool {
+    is_workload(target) && !target.is_opaque_port()
 }

@@ -121,6 +121,10 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
         }
         Reason::McpMalformed => format!("The request was not one unambiguous MCP message: {fault}."),
         Reason::TlsDowngrade => String::from("The app used HTTPS, but the matching grant is for plain HTTP."),
+        Reason::TlsRequired => String::from(
+            "The app sent plaintext, but this destination is allowed only with TLS. For SSH, a database or plain HTTP, \
+             add a rule that names the host or has `tls: none`.",
+        ),
         Reason::CredentialUnavailable if detail == Some(DetailCode::CredentialTokenCeiling) => {
             format!("A ceiling of the tenant {tenant} forbids the token endpoint of this rule's credential.")
         }

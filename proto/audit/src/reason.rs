@@ -37,6 +37,8 @@ pub enum Reason {
     McpMalformed,
     /// The app sent the request over TLS, but the rule would forward it in plaintext.
     TlsDowngrade,
+    /// The app sent plaintext, but the rule carries only the app's own TLS.
+    TlsRequired,
     /// The rule's credential is unavailable.
     CredentialUnavailable,
     /// SPIRE or the token endpoint did not provide the rule's token.
@@ -182,6 +184,7 @@ impl Reason {
             | Self::NeedsMcpMessage
             | Self::McpMismatch
             | Self::TlsDowngrade
+            | Self::TlsRequired
             | Self::CredentialUnavailable
             | Self::CredentialNotGranted
             | Self::AppCredential

@@ -186,7 +186,7 @@ pub enum SkipReason {
     Address,
     Udp,
     Icmp,
-    /// A ceiling forbids the destination, or its rule is disabled.
+    /// A ceiling forbids the destination.
     Denied,
     /// The list is full, or the name is too long.
     Limit,

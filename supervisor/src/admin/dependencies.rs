@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 
 use nova_engine::data::{EgressTarget, NodeData};
 use nova_engine::input::Input;
-use nova_engine::transport::{TunnelRules, workload_defaults_to_443};
+use nova_engine::transport::{HTTP_PORT, HTTPS_PORT, TunnelRules, choose_port};
 use nova_model::MAX_DEPENDENCIES;
 use nova_model::host::Host;
 use nova_proto::admin::supervisor::{DependenciesView, SkipReason, SkippedDestination};
@@ -94,8 +94,10 @@ impl<'a> Destinations<'a> {
         };
 
         self.candidates.insert(candidate);
-        if candidate.port == 443 && self.upgrades_port_80(&host) {
-            self.candidates.insert(Candidate { priority: Priority::DefaultPort, port: 80, ..candidate });
+        if candidate.port == HTTPS_PORT
+            && choose_port(self.data, self.workload, &host, HTTP_PORT, |_| None) == HTTPS_PORT
+        {
+            self.candidates.insert(Candidate { priority: Priority::DefaultPort, port: HTTP_PORT, ..candidate });
         }
     }
 
@@ -111,20 +113,11 @@ impl<'a> Destinations<'a> {
         if host.address().is_some() {
             return Err(SkipReason::Address);
         }
-        if self.rules(&host, candidate.port).is_empty() {
+        if TunnelRules::new(self.data, &Input::egress_connect(self.workload, &host, candidate.port)).is_empty() {
             return Err(SkipReason::Denied);
         }
 
         Ok(host)
-    }
-
-    fn upgrades_port_80(&self, host: &Host) -> bool {
-        self.rules(host, 443).upgrades(&self.rules(host, 80))
-            || workload_defaults_to_443(self.data, self.workload, host)
-    }
-
-    fn rules(&self, host: &Host, port: u16) -> TunnelRules<'a> {
-        TunnelRules::new(self.data, &Input::egress_connect(self.workload, host, port))
     }
 
     fn skip(&mut self, rule: &str, host: &str, port: Option<u16>, reason: SkipReason) {

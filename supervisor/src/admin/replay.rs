@@ -10,6 +10,7 @@ use nova_engine::engine::Policy;
 use nova_engine::input::Input;
 use nova_engine::method_guard;
 use nova_engine::query::{Query, QueryError};
+use nova_engine::transport::choose_port;
 use nova_proto::admin::supervisor::{DecisionView, EndView, ExplanationView, ReplayView};
 use nova_proto::admin::{AdminError, ErrorCode};
 use serde_json::Value;
@@ -27,7 +28,12 @@ pub(super) fn explain(state: &AdminState, input: Value) -> Result<ExplanationVie
 /// Explains a call given in query syntax, under the active policy or an earlier revision.
 pub(super) fn explain_pair(state: &AdminState, pair: &str, revision: Option<&str>) -> Result<Vec<EndView>, AdminError> {
     let bad_input = |error: QueryError| {
-        let remedy = "write \"x -> service-a:8443 GET /v1/orders\", \"x -> api.example.com:443\" or \"spiffe://... -> a:https GET /p\"";
+        let remedy = match error {
+            QueryError::TlsRequired(_) => "call https://, or change the rule",
+            _ => {
+                "write \"x -> service-a:8443 GET /v1/orders\", \"x -> api.example.com:443\" or \"spiffe://... -> a:https GET /p\""
+            }
+        };
         AdminError::new(ErrorCode::BadInput, error.to_string(), remedy)
     };
 
@@ -44,8 +50,11 @@ pub(super) fn explain_pair(state: &AdminState, pair: &str, revision: Option<&str
     pair.map_destination(|caller, host, port, is_udp| {
         let services = &state.endpoints.services().load();
         let rules = policy.data();
-        let route = Router { services, rules, caller: &rules.full_name(caller)?, is_udp }.route(host, port)?;
-        Some((route.host, route.port))
+        let caller = &rules.full_name(caller)?;
+
+        let router = Router { services, rules, caller, is_udp };
+        let route = |port| router.route(host, port).map(|route| (route.host, route.port));
+        route(if is_udp { port } else { choose_port(rules, caller, host, port, route) })
     });
 
     let endpoints = state.endpoints.load();

@@ -5,6 +5,7 @@ use nova_engine::decision::Decision;
 use nova_engine::engine::Policy;
 use nova_engine::explain::{self, Check, Forecast, RuleEvaluation};
 use nova_engine::input::Input;
+use nova_engine::transport::repeated_input;
 use nova_proto::admin::supervisor::{DecisionView, ExplanationView, RuleView, TestView};
 
 use super::AdminState;
@@ -61,7 +62,7 @@ pub(super) fn effective_explanation(state: &AdminState, policy: &Policy, input: 
 
 /// Like [`effective_explanation`], but also considers whatever stopped the recorded attempt.
 pub(super) fn repeated(state: &AdminState, policy: &Policy, input: &Input, record: &NetworkRecord) -> ExplanationView {
-    let explained = effective_explanation(state, policy, input);
+    let explained = effective_explanation(state, policy, &repeated_input(policy.data(), input, record));
 
     // The node's current credentials have just been checked, which supersedes the record.
     let is_rechecked = matches!(

@@ -14,11 +14,11 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use nova_audit::{DetailCode, Direction, Phase, Reason, TOKEN_RULE, Verdict};
-use nova_engine::data::{AppCredentials, CredentialForm, EgressTarget, UpstreamTls};
+use nova_engine::data::{AppCredentials, CredentialForm, EgressTarget};
 use nova_engine::decision::{Decision, DecisionReason};
 use nova_engine::engine::{CaCertificates, Evaluator, Policy};
 use nova_engine::input::{FilteredContent, Input, McpMessage};
-use nova_engine::transport::PortClaim;
+use nova_engine::transport::PlaintextHandling;
 
 use self::cache::DecisionCache;
 use self::credential::CallCredentials;
@@ -27,7 +27,7 @@ pub(crate) use self::credential::{CredentialDenial, GrantedCertificate, GrantedT
 use self::outcome::{Evaluation, Outcome};
 pub(crate) use self::route::Router;
 pub(crate) use self::zone::{Answer, Zone};
-use crate::audit::{AuditSink, Record};
+use crate::audit::{AuditSink, Entry, Record};
 use crate::conn::{CloseWatcher, ConnectionEvent};
 use crate::credentials::{Credentials, GrantedCredential};
 use crate::endpoint::services::Route;
@@ -51,8 +51,9 @@ pub struct Permit {
     only_http1: bool,
     /// The request is a gRPC call over HTTP/2.
     is_grpc_call: bool,
-    /// The client asked the proxy for an `https://` URL, or its TLS was intercepted.
-    is_https: bool,
+    /// The call must leave over TLS, whatever its rule says: the app used `https://`, its call to port 80 went to port
+    /// 443, or another rule adds TLS there.
+    needs_tls: bool,
     /// The app has started its own TLS in the tunnel since the decision.
     has_app_tls: bool,
 }
@@ -69,7 +70,7 @@ impl Permit {
             route: None,
             only_http1: false,
             is_grpc_call: false,
-            is_https: false,
+            needs_tls: false,
             has_app_tls: false,
         }
     }
@@ -105,6 +106,21 @@ impl Permit {
 
     pub(crate) fn is_grpc_call(&self) -> bool {
         self.is_grpc_call
+    }
+
+    /// Keeps a tunnel from forwarding plaintext, because the app dialed another port than the authorized one.
+    pub(crate) fn require_tls(self) -> Self {
+        Self { needs_tls: true, ..self }
+    }
+
+    /// Returns whether a tunnel may carry only the app's own TLS.
+    pub(crate) fn requires_app_tls(&self) -> bool {
+        !self.originates_tls() && (self.needs_tls || !self.outcome.plaintext.forwards())
+    }
+
+    /// Returns whether only the tenant's audit mode lets the app's plaintext pass.
+    pub(crate) fn would_deny_plaintext(&self) -> bool {
+        self.outcome.plaintext == PlaintextHandling::WouldDeny
     }
 
     /// Notes that the app has started its own TLS in the tunnel, for later re-authorizations.
@@ -179,6 +195,7 @@ impl Permit {
             policy: self.outcome.policy.clone(),
             ceilings: terms.ceilings.clone(),
             target: Some(Box::new(endpoint.target())),
+            plaintext: PlaintextHandling::Deny,
             external_ca: terms.ca.clone(),
         };
 
@@ -217,21 +234,26 @@ impl Permit {
         self.outcome.external_ca.as_ref()
     }
 
-    /// Returns whether the supervisor starts TLS to the destination. Besides where the rule says so, it does for an
-    /// `https://` request under a rule that would pass the client's own TLS.
+    /// Returns whether the supervisor starts TLS to the destination. Besides where the rule says so, it does for a
+    /// request that needs TLS, under a rule that would pass the client's own.
     pub(crate) fn originates_tls(&self) -> bool {
-        match self.target() {
-            Some(EgressTarget::External { tls: UpstreamTls::Passthrough, .. } | EgressTarget::Cidr { .. }) => {
-                self.is_https
-            }
-            target => target.is_some_and(EgressTarget::originates_tls),
-        }
+        let passes_app_tls = match self.target() {
+            Some(target) if target.originates_tls() => return true,
+            Some(EgressTarget::External { tls, .. }) => tls.passes_app_tls(),
+            target => target.is_some(),
+        };
+        passes_app_tls && self.needs_tls && self.input.phase() == Phase::Request
     }
 
     /// Returns whether an HTTP request would be sent in plaintext. False for opaque streams, which are forwarded as the
     /// app sent them.
     fn strips_tls(&self) -> bool {
         self.input.phase() == Phase::Request && self.target().is_some() && !self.originates_tls()
+    }
+
+    /// Returns whether the call may have sent the app's plaintext as it is.
+    fn may_carry_plaintext(&self) -> bool {
+        !self.originates_tls() && !self.requires_app_tls() && !self.has_app_tls
     }
 
     /// Returns the ping grant, if an ICMP rule granted this permit.
@@ -285,7 +307,8 @@ impl Decider {
         self.authorize(input, plaintext, false, record)
     }
 
-    /// Like [`Decider::decide`], for an intercepted request or an `https://` URL, which must leave over TLS.
+    /// Like [`Decider::decide`], for a request that must leave over TLS: an intercepted or upgraded one, or one for an
+    /// `https://` URL.
     pub(crate) fn decide_https(&self, input: Input, record: &mut Record) -> Result<Permit, Reason> {
         self.authorize(input, None, true, record)
     }
@@ -347,10 +370,23 @@ impl Decider {
             return Err(reason);
         }
 
-        let permit = Permit { is_https, ..Permit::new(evaluation, record.endpoint(), credentials) };
-        if plaintext.is_none() && permit.strips_tls() {
+        let needs_tls = is_https || evaluation.outcome.plaintext == PlaintextHandling::AddTls;
+        let permit = Permit { needs_tls, ..Permit::new(evaluation, record.endpoint(), credentials) };
+        if !permit.strips_tls() {
+            return Ok(permit);
+        }
+
+        if plaintext.is_none() {
             record.deny(Reason::TlsDowngrade);
             return Err(Reason::TlsDowngrade);
+        }
+        if permit.requires_app_tls() {
+            record.deny(Reason::TlsRequired);
+            explain_tls_required(record);
+            return Err(Reason::TlsRequired);
+        }
+        if permit.would_deny_plaintext() {
+            record.verdict(Verdict::WouldDeny, Reason::TlsRequired);
         }
 
         Ok(permit)
@@ -381,16 +417,6 @@ impl Decider {
     pub(crate) fn would_originate_tls(&self, pod_uid: &str, input: &Input) -> bool {
         let Some(policy) = self.current_policy() else { return false };
         self.evaluate(&policy, pod_uid, input).outcome.target.as_deref().is_some_and(EgressTarget::originates_tls)
-    }
-
-    /// Returns whether a request without a port goes to port 443, given its inputs for ports 80 and 443.
-    pub(crate) fn prefers_https(&self, pod_uid: &str, http: Input, https: Input) -> bool {
-        let Some(policy) = self.current_policy() else { return false };
-        let http = self.evaluate(&policy, pod_uid, &http);
-        let https = self.evaluate(&policy, pod_uid, &https);
-
-        let http_claim = PortClaim::of_http(policy.data(), &http.input, http.decision());
-        PortClaim::of_https(policy.data(), &https.input, https.decision()) > http_claim
     }
 
     /// Returns whether the active policy still allows `permit`, and its `endpoint` still lists its credentials. Without
@@ -431,6 +457,7 @@ impl Decider {
         decision.allow
             && same_credential
             && permit.is_target_preserved_by(&new_permit)
+            && !(permit.may_carry_plaintext() && new_permit.requires_app_tls())
             && !permit.may_exceed_ceilings_of(&new_permit)
             && credential::may_send(&policy, &new_permit.input, decision)
     }
@@ -472,6 +499,16 @@ fn for_pod(policy: &Policy, input: Input, pod_uid: &str) -> Input {
         Some((subject, _)) => input.with_workload(subject),
         None => input,
     }
+}
+
+/// Tells the app, and the operator, how to allow a call that was denied with [`Reason::TlsRequired`].
+pub(crate) fn explain_tls_required(record: &mut Entry) {
+    let remedy = if record.is_on_local_node() {
+        "for SSH or a database, grant HOST:PORT, and for plain HTTP, http://HOST:PORT"
+    } else {
+        "for SSH, a database or plain HTTP, add a rule that names the host or has `tls: none`"
+    };
+    record.set_fault(format!("this destination is allowed only with TLS, so turn that on in the app; {remedy}"));
 }
 
 /// Returns a diagnostic detail for the audit record. It is never sent to the client.

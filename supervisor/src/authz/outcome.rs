@@ -6,7 +6,7 @@ use nova_engine::data::EgressTarget;
 use nova_engine::decision::Decision;
 use nova_engine::engine::{CaCertificates, Policy};
 use nova_engine::input::Input;
-use nova_engine::transport;
+use nova_engine::transport::{self, PlaintextHandling};
 use nova_model::Ceiling;
 
 /// The complete input of a call, and its outcome.
@@ -25,6 +25,7 @@ pub(super) struct Outcome {
     pub(super) policy: Weak<Policy>,
     pub(super) ceilings: Option<Arc<[Ceiling]>>,
     pub(super) target: Option<Box<EgressTarget>>,
+    pub(super) plaintext: PlaintextHandling,
     pub(super) external_ca: Option<CaCertificates>,
 }
 
@@ -36,11 +37,17 @@ impl Evaluation {
             _ => None,
         };
 
+        let plaintext = match &target {
+            Some(target) => transport::plaintext_handling(policy.data(), &input, target),
+            None => PlaintextHandling::Forward,
+        };
+
         let outcome = Outcome {
             decision,
             policy: Arc::downgrade(policy),
             ceilings: policy.data().ceilings_of(input.subject()).cloned(),
             target: target.map(Box::new),
+            plaintext,
             external_ca,
         };
         Self { input: Arc::new(input), outcome: Arc::new(outcome) }

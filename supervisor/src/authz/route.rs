@@ -17,7 +17,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, RandomState};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use nova_engine::data::{EgressTarget, NodeData};
+use nova_engine::data::{ANY_HOST, EgressTarget, NodeData};
 use nova_model::host::Host;
 
 use crate::endpoint::services::{Alias, Match, Route, Service, Services};
@@ -84,7 +84,7 @@ impl Router<'_> {
     pub(super) fn find(&self, host: &Host, port: u16) -> Vec<Match> {
         let mut matches = self.services.find(self.tenant(), host);
         let is_cluster_ip = matches.first().is_some_and(|found| found.pod.is_none());
-        if matches.is_empty() || self.is_authenticated_name(host) {
+        if matches.is_empty() || self.is_authenticated_name(host, port) {
             return Vec::new();
         }
 
@@ -107,15 +107,19 @@ impl Router<'_> {
 
     /// Returns whether a rule makes the supervisor verify the server of `host`, which no Service may then replace. A
     /// name such as `example.dev` can mean both a public host and a Service.
-    fn is_authenticated_name(&self, host: &Host) -> bool {
+    fn is_authenticated_name(&self, host: &Host, port: u16) -> bool {
         if host.as_str().ends_with(".svc") || self.services.is_cluster_name(host) {
             return false;
         }
 
-        self.targets(host).any(|target| match target {
+        let is_verified = self.targets(host).any(|target| match target {
             EgressTarget::Workload { host: own, .. } => own == host.as_str(),
             EgressTarget::External { .. } | EgressTarget::Cidr { .. } => target.originates_tls(),
-        })
+        });
+
+        // Such a rule may be unapproved, so it counts only on its own port, where nothing leaves in plaintext.
+        let mut inactive = self.rules.inactive_tls_rules(self.caller, host);
+        is_verified || inactive.any(|rule| rule.host != ANY_HOST && rule.port == port)
     }
 
     /// Returns whether a call to the Service or pod reaches a workload and port for which the caller has a rule.

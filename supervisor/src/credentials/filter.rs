@@ -26,7 +26,7 @@ const SEPARATORS: [char; 2] = ['&', ';'];
 
 /// A filter for the app's own credentials in requests to one host.
 pub struct CredentialFilter<'a> {
-    /// The forms of the credentials for this host. Their headers and parameters are checked besides the usual ones.
+    /// The forms of the rule's credentials. Their headers and parameters are checked besides the usual ones.
     pub declared: &'a [&'a CredentialForm],
     /// The form that will be injected. The values that it overwrites are ignored.
     pub injected: Option<&'a CredentialForm>,

@@ -18,8 +18,8 @@ struct Step<'a> {
     bytes: &'a [u8],
 }
 
-/// Checks that the verdict does not depend on the read size, that bytes are forwarded unchanged and completely, and
-/// that a lenient server finds no other name in them.
+/// Checks that the verdict does not depend on the read size, that bytes are forwarded unchanged and completely, that
+/// a lenient server finds no other name in them, and that nothing precedes a handshake where TLS is required.
 pub fn check(data: &[u8]) {
     let Some((&first, mut rest)) = data.split_first() else { return };
     let expected = [ExpectedTls::Name(HOST), ExpectedTls::NameIfPresent(HOST), ExpectedTls::NoTls, ExpectedTls::Any];
@@ -42,9 +42,13 @@ pub fn check(data: &[u8]) {
         _ => 1,
     };
 
+    let mut forwarded = Vec::new();
+    let _verdict = run(SniTracker::new(expected).require_tls(), &steps, 1, &mut forwarded);
+    assert!(sent.starts_with(&forwarded) && matches!(skip_postgres_requests(&forwarded), [] | [HANDSHAKE, ..]));
+
     let verdicts = [usize::MAX, usize::from(first >> 2).max(1)].map(|read_size| {
         let mut forwarded = Vec::new();
-        let verdict = run(expected, &steps, read_size, &mut forwarded);
+        let verdict = run(SniTracker::new(expected), &steps, read_size, &mut forwarded);
         assert!(if verdict.is_ok() { sent == forwarded } else { sent.starts_with(&forwarded) });
 
         for name in server_names(&forwarded, checked_hellos) {
@@ -62,8 +66,7 @@ pub fn check(data: &[u8]) {
 }
 
 /// Runs the steps and returns whether the tracker finished before the client closed.
-fn run(expected: ExpectedTls<'_>, steps: &[Step<'_>], read_size: usize, out: &mut Vec<u8>) -> Result<bool, SniError> {
-    let mut tracker = SniTracker::new(expected);
+fn run(mut tracker: SniTracker<'_>, steps: &[Step<'_>], read_size: usize, out: &mut Vec<u8>) -> Result<bool, SniError> {
     for step in steps {
         for read in step.bytes.chunks(read_size) {
             if step.is_server {
@@ -81,11 +84,16 @@ fn run(expected: ExpectedTls<'_>, steps: &[Step<'_>], read_size: usize, out: &mu
     Ok(is_done)
 }
 
-/// Returns every name in the first `count` ClientHellos, even in an incomplete or invalid one.
-fn server_names(mut stream: &[u8], count: usize) -> Vec<String> {
+fn skip_postgres_requests(mut stream: &[u8]) -> &[u8] {
     while let Some([0x2f | 0x30, rest @ ..]) = stream.strip_prefix(&POSTGRES_REQUEST) {
         stream = rest;
     }
+    stream
+}
+
+/// Returns every name in the first `count` ClientHellos, even in an incomplete or invalid one.
+fn server_names(stream: &[u8], count: usize) -> Vec<String> {
+    let mut stream = skip_postgres_requests(stream);
 
     let mut handshake = Vec::new();
     while let [kind @ 0x14..=0x18, _, _, rest @ ..] = stream {

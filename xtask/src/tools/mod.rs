@@ -193,6 +193,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Agents], Packages(&packages::CODEX)),
     (&[Agents], Packages(&packages::AIDER)),
     (&[Registry], Packages(&packages::GIT)),
+    (&[Interop], Packages(&packages::NODEJS)),
 ];
 
 impl Tool {

@@ -28,6 +28,9 @@ pub(crate) const AIDER: PackageSet =
 /// Keep this at the newest release. Git gains settings that run programs, such as `hook.*` in 2.54.
 pub(crate) const GIT: PackageSet =
     PackageSet { name: "newest-git", registry: Registry::Conda, packages: &[("git", "2.56.0")] };
+/// Debian's Node.js predates `NODE_USE_ENV_PROXY`, without which `fetch` ignores the proxy.
+pub(crate) const NODEJS: PackageSet =
+    PackageSet { name: "nodejs", registry: Registry::Conda, packages: &[("nodejs", "24.16.0")] };
 
 /// Packages that share one relocatable directory. Tests locate it with `nova_testkit::programs::package_dir`.
 pub(crate) struct PackageSet {

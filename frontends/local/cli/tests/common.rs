@@ -181,7 +181,7 @@ impl Host {
         Path::new("/mnt/internet")
     }
 
-    /// Returns the HTTP requests that have reached the internet, as `{method, path, headers, body}`.
+    /// Returns the HTTP requests that have reached the internet, as `{port, method, path, headers, body}`.
     pub(crate) fn requests(&self) -> Vec<Value> {
         let log = fs::read_to_string(self.internet_dir().join("requests.jsonl")).unwrap_or_default();
         log.lines().map(|line| serde_json::from_str(line).unwrap()).collect()

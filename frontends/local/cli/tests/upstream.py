@@ -25,7 +25,9 @@ class Handler(http.server.SimpleHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("content-length", 0))).decode(errors="replace")
         headers = {name.lower(): value for name, value in self.headers.items()}
         with open("requests.jsonl", "a") as log:
-            print(json.dumps({"method": self.command, "path": self.path, "headers": headers, "body": body}), file=log)
+            port = self.connection.getsockname()[1]
+            request = {"port": port, "method": self.command, "path": self.path, "headers": headers, "body": body}
+            print(json.dumps(request), file=log)
         if "/private.git/" in self.path and "authorization" not in headers:
             return self.wfile.write(b"HTTP/1.0 401 Unauthorized\r\nwww-authenticate: Basic\r\ncontent-length: 0\r\n\r\n")
         if os.path.isfile(script := self.translate_path(self.path) + ".cgi"):

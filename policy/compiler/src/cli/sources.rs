@@ -11,7 +11,7 @@ use nova_engine::data::{NodeData, SiteSources};
 use nova_model::{DEV_TRUST_DOMAIN, Table};
 use nova_policy::compile::{Compiled, ceiling_warnings};
 use nova_policy::controller::list_rule_files;
-use nova_policy::review::{IneffectiveLimit, ineffective_limits};
+use nova_policy::review::{IneffectiveLimit, ineffective_limits, plaintext_warnings};
 use nova_policy::rules::{self, MAX_PEM_BYTES, Proposal, RuleSet, SourceText};
 use nova_policy::site::SiteFiles;
 
@@ -84,6 +84,10 @@ impl SourceArgs {
     /// Returns the rules and settings that are valid, but do not have the effect that they appear to have.
     fn warnings(&self, rules: &RuleSet, table: Option<&Table>) -> Vec<Diagnostic> {
         let mut warnings: Vec<_> = ineffective_limits(&rules.rules).iter().map(IneffectiveLimit::diagnostic).collect();
+
+        let tenants = table.map(|table| table.tenants.clone()).unwrap_or_default();
+        warnings.extend(plaintext_warnings(&rules.rules, &tenants));
+
         if let Some(table) = table {
             warnings.extend(ceiling_warnings(rules, table, &self.workloads.display().to_string()));
         }

@@ -42,7 +42,7 @@ pub(super) fn affected_groups(
     new: &[Resolved],
     is_changed: impl Fn(usize) -> bool,
 ) -> BTreeSet<usize> {
-    let matches = match_by_key(old, new, |rule| (rule.version, rule.callees, rule.is_disabled));
+    let matches = match_by_key(old, new, |rule| (rule.version, rule.callees, rule.is_inactive));
     let mut groups: BTreeSet<_> = unmatched(&matches, old.len()).flat_map(|index| old[index].sides()).collect();
 
     // Of any two rules that swap places, this finds one. Their order matters only on nodes that have both.

@@ -1,4 +1,4 @@
-//! Checks that audit mode never overrides an enforcing rule, for every combination of rules on one pair.
+//! Checks the audit mode of single rules, for every combination of rules on one pair.
 
 use nova_engine::decision::DecisionReason;
 use nova_engine::engine::Evaluator;
@@ -27,14 +27,14 @@ fn rules(mask: usize) -> String {
 }
 
 #[test]
-fn allows_mismatch_only_if_all_rules_audit() {
+fn allows_mismatch_if_any_rule_audits() {
     let unmatched = Input::egress_request("x", &host("api.example.com"), 443, "GET", &path("/a"));
     let other_host = Input::egress_request("x", &host("other.example.com"), 443, "GET", &CanonicalPath::asterisk());
     let mut evaluator = Evaluator::new();
     for mask in 1..1 << RULE_VARIANTS.len() {
         let policy = policy(&rules(mask), CASE_WORKLOADS, "node-1");
         let audit_only =
-            RULE_VARIANTS.iter().enumerate().all(|(index, (_, audit_only))| mask >> index & 1 == 0 || *audit_only);
+            RULE_VARIANTS.iter().enumerate().any(|(index, (_, audit_only))| mask >> index & 1 == 1 && *audit_only);
         let decision = evaluator.decide(&policy, &unmatched);
         assert_eq!((decision.allow, decision.would_deny), (audit_only, audit_only), "{}", rules(mask));
 
@@ -77,5 +77,9 @@ fn denies_escaped_slash_without_opt_in() {
     let strict = rule("closed", "");
     let lenient = rule("open", ", encoded_slash: true");
     assert_eq!(decide(std::slice::from_ref(&strict)), (false, DecisionReason::EscapedSlash));
+
+    // The option of an enforcing rule does not extend to the requests that another one audits.
+    let enforcing = lenient.replace("audit: true", "audit: false");
+    assert_eq!(decide(&[strict.clone(), enforcing]), (false, DecisionReason::L7Mismatch));
     assert_eq!(decide(&[strict, lenient]), (true, DecisionReason::WouldDeny));
 }

@@ -241,7 +241,7 @@ fn tcp_certificate(rule: &Rule) -> Option<String> {
 
 /// Of two such rules, one gets all connections. A rule with a certificate leaves the app's own TLS to the other.
 fn tcp_tls(rule: &Rule) -> Option<String> {
-    (rule.entry.l4 && rule.entry.credential.is_empty()).then(|| format!("{:?}", rule.tls))
+    (rule.entry.l4 && rule.entry.credential.is_empty()).then(|| rule.adds_tls().to_string())
 }
 
 fn spiffe_id(rule: &Rule) -> Option<String> {

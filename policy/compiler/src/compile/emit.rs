@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use nova_engine::data::{
-    CalleePort, DnsSuffix, Egress, EgressCidr, EgressTarget, ExternalPeers, IcmpRange, IngressCidr, IngressPods,
-    IngressPort, NodeData, OTHER_PODS, Peers, PortEntry, PrefixEntry, RuleEntry, SCHEMA, SuffixEntry, WorkloadEntry,
-    pod_subject,
+    CalleePort, DnsSuffix, Egress, EgressCidr, EgressTarget, ExternalPeers, IcmpRange, InactiveTlsRule, IngressCidr,
+    IngressPods, IngressPort, NodeData, OTHER_PODS, Peers, PortEntry, PrefixEntry, RuleEntry, SCHEMA, SuffixEntry,
+    WorkloadEntry, pod_subject,
 };
 use nova_engine::input::FilteredContent;
 use nova_model::host::Host;
@@ -17,7 +17,7 @@ use nova_proto::ids::TenantId;
 use super::fleet::{Fleet, Replica};
 use super::groups::Group;
 use super::prepare::PreparedRule;
-use super::resolve::{Resolution, Resolved};
+use super::resolve::Resolution;
 use crate::rules::{Destination, HostPattern, PeerPattern, Rule, RuleSet, Source, UriPattern};
 
 /// The part of a [`Resolution`] that concerns one node.
@@ -56,11 +56,15 @@ pub(super) fn node_data(
         let resolved = &resolution.rules[index];
         let subject = &groups[subject];
         let rule = &*rules[resolved.rule].rule;
+        if resolved.is_inactive {
+            data.egress.entry(subject.id.clone()).or_default().inactive_tls.extend(inactive_tls_rule(rule));
+            continue;
+        }
+
         let tenant = &rule.tenant;
         let ranks = ranks.entry(tenant).or_default();
         let next = u32::try_from(ranks.len()).unwrap_or(u32::MAX);
-        let mut entry = rule_entry(rule, resolved, *ranks.entry(index).or_insert(next));
-        entry.audit &= !resolution.oversized.contains(tenant);
+        let entry = RuleEntry { rank: *ranks.entry(index).or_insert(next), ..rule.entry.clone() };
         let peers =
             if subject.port.is_some() { resolved.callers } else { resolved.callees }.map(|peers| &groups[peers]);
         peer_groups.extend(peers.filter(|group| group.is_selector).map(|group| ((tenant, &group.id), group)));
@@ -73,7 +77,7 @@ pub(super) fn node_data(
         }
 
         let targets = add_egress(data.egress.entry(subject.id.clone()).or_default(), rule, peers, fleet, &entry);
-        if !resolved.is_disabled && !targets.is_empty() {
+        if !targets.is_empty() {
             data.targets.entry(subject.id.clone()).or_default().entry(entry.id.clone()).or_default().extend(targets);
         }
         for name in rule.credentials() {
@@ -206,10 +210,7 @@ fn exceeds_ceiling(fleet: &Fleet, caller: &TenantId, host: &str, port: u16) -> b
 fn external_target(rule: &Rule) -> Option<EgressTarget> {
     let Destination::External { host, port, udp, ca, spiffe_id, addresses, via } = &rule.to else { return None };
     Some(EgressTarget::External {
-        host: match host {
-            HostPattern::Exact(host) => host.to_string(),
-            HostPattern::Suffix(suffix) => format!("*{suffix}"),
-        },
+        host: host.to_string(),
         port: *port,
         tls: rule.tls,
         ca: ca.clone(),
@@ -268,14 +269,9 @@ fn add_rule(rules: &mut Vec<RuleEntry>, entry: &RuleEntry) {
     rules.push(entry.clone());
 }
 
-fn rule_entry(rule: &Rule, resolved: &Resolved, rank: u32) -> RuleEntry {
-    let own = &rule.entry;
-    if resolved.is_disabled {
-        let id = own.id.clone();
-        return RuleEntry { id, rank, disabled: true, src: own.src, jwt: own.jwt.clone(), ..RuleEntry::default() };
-    }
-
-    RuleEntry { rank, ..own.clone() }
+fn inactive_tls_rule(rule: &Rule) -> Option<InactiveTlsRule> {
+    let Destination::External { host, port, .. } = &rule.to else { return None };
+    Some(InactiveTlsRule { id: rule.entry.id.clone(), host: host.to_string(), port: *port })
 }
 
 /// Adds a workload with the `selectors` that match all of its local `replicas`, and its pods if their labels matter.

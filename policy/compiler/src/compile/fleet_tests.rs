@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use nova_engine::data::{EgressTarget, NodeData};
-use nova_engine::decision::DecisionReason::{self, Connect, L7Mismatch, NoGrant};
+use nova_engine::decision::DecisionReason::{self, Connect, NoGrant};
 use nova_engine::engine::{Evaluator, Policy};
 use nova_engine::input::{Input, Peer};
 use nova_engine::query::{Query, QueryError};
@@ -12,7 +12,7 @@ use nova_proto::ids::SpiffeId;
 
 use super::Compiled;
 use crate::rules::{self, RuleSet};
-use crate::testing::{data, host, load_policy, path};
+use crate::testing::{data, host, load_policy};
 
 const WEB: &str = "ports: [{name: web, port: 443, mode: mtls, protocol: http}]";
 const PROD: &str = "labels: {env: prod}, ports: [{name: web, port: 443, mode: mtls, protocol: http}]";
@@ -227,18 +227,6 @@ fn keeps_rule_off_unlisted_port_number() {
 }
 
 #[test]
-fn unlisted_port_number_keeps_pair_enforced() {
-    let rules = "
-- {id: a, tenant: t, from: {workload: x}, to: {workload: b, port: web}, http: {paths: [/b]}, audit: true}
-- {id: b, tenant: t, from: {workload: x}, to: {workload: b, port: web, port_numbers: [80]}, http: {paths: [/a]}}
-";
-    let (policy, _) = load(rules, &[("t/x", "n1", WEB), ("t/b", "n1", WEB)]);
-
-    let input = Input::egress_request("t/x", &host("b"), 443, "GET", &path("/a"));
-    assert_eq!(decide(&policy, &input), L7Mismatch);
-}
-
-#[test]
 fn keeps_rule_off_excluded_port() {
     let mut rules = parse(
         "- {id: held, tenant: t, from: {workload: x}, to: {labels: {env: prod}, port: web}}\n\
@@ -255,22 +243,6 @@ fn keeps_rule_off_excluded_port() {
     for (from, to, expected) in [("t/x", "a", Connect), ("t/x", "b", NoGrant), ("t/a", "b", Connect)] {
         let call = [egress(from, to, 443), ingress(from, &format!("t/{to}"))];
         assert_eq!(call.map(|input| decide(&policy, &input)), [expected; 2], "{from} -> {to}");
-    }
-}
-
-#[test]
-fn invalid_rule_does_not_enable_audit_mode() {
-    let get = "http: {methods: [GET]}";
-    for (to, name, invalid) in [
-        ("workload: x, port: web", "x", "grpc: {services: [o.O]}"),
-        ("labels: {env: prod}, port: web", "x", "grpc: {services: [o.O]}"),
-    ] {
-        let pair = format!("tenant: t, from: {{labels: {{env: prod}}}}, to: {{{to}}}");
-        let rules = format!("- {{id: audited, {pair}, {get}, audit: true}}\n- {{id: bad, {pair}, {invalid}}}\n");
-        let (policy, problems) = load(&rules, &[("t/x", "n1", PROD)]);
-        assert_eq!(problems, ["bad"]);
-        let request = |method| decide(&policy, &egress("t/x", name, 443).request(method, &path("/o.O/Get")));
-        assert_eq!(["GET", "PUT", "POST"].map(request), [DecisionReason::Rule, L7Mismatch, L7Mismatch], "{rules}");
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use nova_daemon::report::DiagnosticCode;
-use nova_model::{Port, Protocol, Workload};
+use nova_model::{Port, Workload};
 use nova_proto::ids::{PortName, TenantId, WorkloadId, WorkloadKey};
 
 use super::any_port::MAX_COPIES;
@@ -41,9 +41,6 @@ pub(super) struct Mismatch {
 pub(super) struct PortFilter {
     pub(super) name: PortPattern,
     rule: Arc<Rule>,
-    /// Whether the rule only keeps its pairs out of audit mode. A `grpc` rule then also selects `http` ports, and
-    /// `port_numbers` does not apply.
-    is_audit_guard: bool,
 }
 
 /// All groups, identified by index.
@@ -71,16 +68,15 @@ impl Groups {
         Some(self.resolve(fleet, rule.caller_tenant(), selector, None))
     }
 
-    /// Returns the group of a rule's callees, or `None` if they are not workloads. See [`PortFilter`] for
-    /// `is_audit_guard`.
-    pub(super) fn callees(&mut self, fleet: &Fleet, rule: &Arc<Rule>, is_audit_guard: bool) -> Option<usize> {
+    /// Returns the group of a rule's callees, or `None` if they are not workloads.
+    pub(super) fn callees(&mut self, fleet: &Fleet, rule: &Arc<Rule>) -> Option<usize> {
         let (selector, name) = match &rule.to {
             Destination::Workload { workload, port } => (Selector::Name(workload.clone()), port),
             Destination::Labels { labels, port } => (Selector::Labels(labels.clone()), port),
             Destination::External { .. } | Destination::Cidr { .. } | Destination::Icmp { .. } => return None,
         };
 
-        let filter = PortFilter { name: name.clone(), rule: Arc::clone(rule), is_audit_guard };
+        let filter = PortFilter { name: name.clone(), rule: Arc::clone(rule) };
         Some(self.resolve(fleet, rule.callee_tenant(), selector, Some(filter)))
     }
 
@@ -193,7 +189,7 @@ impl PortFilter {
 
     /// Returns whether the callers' TLS is terminated.
     pub(super) fn intercepts(&self) -> bool {
-        self.rule.intercept && !self.is_audit_guard
+        self.rule.intercept
     }
 
     /// Returns whether a selected workload may lack the port.
@@ -202,12 +198,11 @@ impl PortFilter {
     }
 
     fn incompatibility(&self, port: &Port) -> Option<Incompatibility> {
-        let as_grpc = self.is_audit_guard && port.protocol == Protocol::Http;
-        incompatibility(&self.rule, port.mode, if as_grpc { Protocol::Grpc } else { port.protocol })
+        incompatibility(&self.rule, port.mode, port.protocol)
     }
 
     fn numbers(&self) -> Option<&BTreeSet<u16>> {
-        if self.is_audit_guard { None } else { self.rule.port_numbers.as_ref() }
+        self.rule.port_numbers.as_ref()
     }
 
     /// Returns a number of the workload's port that the rule does not list. One replica with such a number excludes
@@ -225,7 +220,7 @@ impl PortFilter {
     /// Describes everything that the filter depends on, so that rules with equal definitions can share a group.
     fn definition(&self) -> String {
         let rule = &self.rule;
-        let block = match (rule.entry.l4, rule.grpc && !self.is_audit_guard) {
+        let block = match (rule.entry.l4, rule.grpc) {
             (true, _) => "any",
             (false, true) => "grpc",
             (false, false) => "http",

@@ -97,7 +97,6 @@ impl Compiled {
 
         affected.is_all |= !has_same_definitions(&self.definitions, rules);
         let previous = self.resolve(rules);
-        affected.is_all |= previous.oversized != self.resolution.oversized;
 
         let is_changed = |group| changed_groups.contains_key(&group);
         for group in affected_groups(&previous.rules, &self.resolution.rules, is_changed) {
@@ -146,13 +145,18 @@ impl Compiled {
 
     /// Replaces the rules, and returns the previous resolution.
     fn resolve(&mut self, set: &RuleSet) -> Resolution {
-        let RuleSet { rules, external_cas, credentials, revoked_profiles } = set;
+        let RuleSet { rules, inactive, external_cas, credentials, revoked_profiles } = set;
         self.definitions.external_cas.clone_from(external_cas);
         self.definitions.credentials.clone_from(credentials);
         self.definitions.revoked_profiles.clone_from(revoked_profiles);
 
-        self.rules.update(&any_port::expand(rules, &self.fleet), &mut self.groups, &self.fleet);
-        let resolution = Resolution::new(&self.rules, &mut self.groups, &self.fleet);
+        let mut all = any_port::expand(rules, &self.fleet);
+        if !inactive.is_empty() {
+            all.to_mut().extend_from_slice(inactive);
+        }
+
+        self.rules.update(&all, &mut self.groups, &self.fleet);
+        let resolution = Resolution::new(&self.rules, inactive.len(), &self.groups, &self.fleet);
 
         self.rules_by_group.resize_with(self.groups.all.len(), Vec::new);
         for rules in &mut self.rules_by_group {
@@ -229,7 +233,7 @@ pub fn compile_texts(
 }
 
 fn has_same_definitions(old: &RuleSet, new: &RuleSet) -> bool {
-    let RuleSet { rules: _, external_cas, credentials, revoked_profiles } = new;
+    let RuleSet { rules: _, inactive: _, external_cas, credentials, revoked_profiles } = new;
     old.external_cas == *external_cas && old.credentials == *credentials && old.revoked_profiles == *revoked_profiles
 }
 

@@ -1,17 +1,15 @@
 //! Decides which rules are emitted, and for which groups. A problem with one rule never affects another tenant.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use nova_daemon::report::Diagnostic;
-use nova_proto::ids::TenantId;
 
 use super::budget::{Budget, Problem};
 use super::conflicts::Conflicts;
 use super::fleet::Fleet;
 use super::groups::{Groups, Mismatch};
 use super::prepare::{PreparedRule, PreparedRules};
-use crate::rules::{Destination, PeerPattern, PortPattern, Rule, Source, is_foreign_uri};
+use crate::rules::{Destination, PeerPattern, Rule, Source, is_foreign_uri};
 
 /// A rule with the groups that it connects. A group is `None` if that side is not a workload.
 #[derive(Clone, Copy)]
@@ -22,8 +20,8 @@ pub(super) struct Resolved {
     pub(super) version: usize,
     pub(super) callers: Option<usize>,
     pub(super) callees: Option<usize>,
-    /// Set if the rule grants nothing, and is emitted only to keep its pairs out of audit mode.
-    pub(super) is_disabled: bool,
+    /// Set if the rule grants nothing, and is emitted only because it adds TLS.
+    pub(super) is_inactive: bool,
 }
 
 /// The rules to emit, in file order, and the problems with the others.
@@ -31,8 +29,6 @@ pub(super) struct Resolved {
 pub(super) struct Resolution {
     pub(super) rules: Vec<Resolved>,
     pub(super) problems: Vec<(Arc<Rule>, Diagnostic)>,
-    /// Tenants over their size limit. Their audit mode is off, because it may depend on an omitted rule.
-    pub(super) oversized: BTreeSet<TenantId>,
 }
 
 impl Resolved {
@@ -42,30 +38,24 @@ impl Resolved {
 }
 
 impl Resolution {
-    pub(super) fn new(rules: &PreparedRules, groups: &mut Groups, fleet: &Fleet) -> Self {
+    /// Resolves `rules`, of which the last `inactive_count` are not in force.
+    pub(super) fn new(rules: &PreparedRules, inactive_count: usize, groups: &Groups, fleet: &Fleet) -> Self {
         let mut resolution = Self { rules: Vec::with_capacity(rules.all.len()), ..Self::default() };
         let mut conflicts = Conflicts::new(rules.all.iter().flat_map(|rule| &rule.claims), &rules.slots);
         let mut budget = Budget::new(rules.all.iter().map(|rule| rule.charge), &rules.accounts);
-        let audited: BTreeSet<_> =
-            rules.all.iter().filter(|rule| rule.has_audit).map(|rule| rule.charge.tenant).collect();
+        let active_count = rules.all.len() - inactive_count;
 
         for (index, prepared) in rules.all.iter().enumerate() {
             let PreparedRule { ref rule, version, callers, callees, charge, .. } = *prepared;
-            let resolved = Resolved { rule: index, version, callers, callees, is_disabled: false };
-            let has_mismatch = resolution.report_mismatches(rule, resolved, groups);
-            if prepared.has_external_caller && !resolution.check_external_caller(rule, &fleet.trust_domain) {
+            let resolved = Resolved { rule: index, version, callers, callees, is_inactive: index >= active_count };
+            if resolved.is_inactive {
+                resolution.emit(prepared, resolved, groups, &mut budget);
                 continue;
             }
 
-            // Omitting an enforcing rule would let an audit-mode rule of the same pair allow every request.
-            let guards_audit =
-                audited.contains(&charge.tenant) && !(prepared.has_audit && rule.entry.credential.is_empty());
-            let is_optional = || matches!(rule.to.workload_port(), Some(PortPattern::IfDeclared(_)));
-            let skips_ports =
-                guards_audit && (has_mismatch || is_optional()) && (rule.grpc || rule.port_numbers.is_some());
-            if skips_ports && callees.is_some() {
-                let callees = groups.callees(fleet, rule, true);
-                resolution.emit(prepared, Resolved { callees, is_disabled: true, ..resolved }, groups, &mut budget);
+            resolution.report_mismatches(rule, resolved, groups);
+            if prepared.has_external_caller && !resolution.check_external_caller(rule, &fleet.trust_domain) {
+                continue;
             }
 
             if let Some(callers) = callers
@@ -82,28 +72,24 @@ impl Resolution {
             }
 
             let result = budget.charge_evaluation(rule, charge);
-            let is_disabled = result.is_err();
+            let is_inactive = result.is_err();
 
             if let Err((message, remedy)) = result {
                 resolution.report(rule, message, remedy);
             }
-            if !is_disabled || guards_audit {
-                resolution.emit(prepared, Resolved { is_disabled, ..resolved }, groups, &mut budget);
+            if !is_inactive || rule.adds_tls() {
+                resolution.emit(prepared, Resolved { is_inactive, ..resolved }, groups, &mut budget);
             }
         }
 
         resolution
     }
 
-    /// Reports the mismatches of both sides, and returns whether there are any.
-    fn report_mismatches(&mut self, rule: &Arc<Rule>, resolved: Resolved, groups: &Groups) -> bool {
-        let count = self.problems.len();
+    fn report_mismatches(&mut self, rule: &Arc<Rule>, resolved: Resolved, groups: &Groups) {
         for mismatch in resolved.sides().flat_map(|side| &groups.all[side].mismatches) {
             let Mismatch { code, message, remedy } = mismatch.clone();
             self.problems.push((Arc::clone(rule), Diagnostic { code, ..rule.diagnostic(message, remedy) }));
         }
-
-        self.problems.len() > count
     }
 
     /// Returns whether the external CA of `rule` may issue the identity in `from`, and reports the rule otherwise.
@@ -126,10 +112,7 @@ impl Resolution {
 
         match budget.charge_size(prepared.charge, resolved.sides(), groups) {
             Ok(()) => self.rules.push(resolved),
-            Err((message, remedy)) => {
-                self.oversized.insert(prepared.rule.tenant.clone());
-                self.report(&prepared.rule, message, remedy);
-            }
+            Err((message, remedy)) => self.report(&prepared.rule, message, remedy),
         }
     }
 

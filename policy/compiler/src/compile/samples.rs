@@ -461,7 +461,6 @@ fn settings(rule: &RuleEntry) -> u32 {
         !rule.segs_prefix.is_empty(),
         !rule.credential.is_empty(),
         !rule.upgrade.is_empty(),
-        rule.disabled,
     ];
     flags.into_iter().fold(0, |bits, is_set| bits << 1 | u32::from(is_set))
 }

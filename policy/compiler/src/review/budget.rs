@@ -35,7 +35,7 @@ impl<'a> Budget<'a> {
     pub(super) fn overlapping(
         &self,
         index: &OverlapIndex<'a>,
-        grant: &'a Grant,
+        grant: &Grant,
         paths: impl Fn(usize) -> usize,
     ) -> Option<Vec<usize>> {
         let left = self.0.get(grant.rule.tenant.as_str()).filter(|left| left.get() > 0)?;

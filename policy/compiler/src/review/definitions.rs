@@ -4,6 +4,7 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use nova_engine::credential_names::{fold, is_header, is_parameter};
 use nova_engine::data::{CredentialEntry, TokenEndpoint, TokenSource};
 
 use super::grant::Grant;
@@ -74,14 +75,28 @@ fn missing_token_ca(held: &Held, approved: &BTreeMap<ObjectId, Declaration>, pro
     (!approved.contains_key(&id)).then_some(id)
 }
 
-/// Returns the definitions of `previous` that have been removed or changed without an approval.
-pub(super) fn replaced(
-    previous: &BTreeMap<ObjectId, Declaration>,
-    approved: &BTreeMap<ObjectId, Declaration>,
-    accepted: &Accepted,
-) -> RuleSet {
-    let changed = previous.iter().filter(|(id, form)| approved.get(*id) != Some(form) && !accepted.contains(*id));
-    rules::restore(changed.map(|(_, form)| form)).rules
+/// Returns the risk if the `app_credentials` of `other` recognizes a header or parameter, and that of `grant` does not
+/// because it lacks the credential which declares it in `definitions`.
+pub(super) fn lost_filter_name(
+    grant: &Grant,
+    other: &Grant,
+    definitions: &BTreeMap<ObjectId, Declaration>,
+) -> Option<Risk> {
+    if other.rule.app_credentials.is_allow() {
+        return None;
+    }
+
+    let mut dropped = other.rule.credentials().filter(|name| grant.rule.credentials().all(|own| own != *name));
+    let name = dropped.find(|name| {
+        let declared = rules::restore(definitions.get(&ObjectId::Credential((*name).clone())));
+        declared.rules.credentials.values().any(has_unusual_name)
+    })?;
+    Some(Risk::new(RiskKind::FilterRelaxed, format!("no longer filters the header or parameter of credential {name}")))
+}
+
+fn has_unusual_name(credential: &CredentialEntry) -> bool {
+    credential.form.headers().any(|name| !is_header(&fold(name.bytes())))
+        || credential.form.parameters().any(|name| !is_parameter(&fold(name.bytes())))
 }
 
 /// Returns whether another tenant declares the credential `last` now. In another file, that is a new object that must

@@ -20,6 +20,8 @@ pub(crate) struct GateDelta {
     id: String,
     rules: Vec<Run>,
     retired: Vec<Run>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    revoked: Vec<Run>,
     definitions: MapDelta<ObjectId, Declaration>,
     /// `None` if they are those of the base.
     revoked_profiles: Option<BTreeSet<String>>,
@@ -37,6 +39,8 @@ pub(crate) struct GateDelta {
 pub(crate) struct GateSnapshot {
     rules: Vec<Declaration>,
     retired: Vec<Declaration>,
+    #[serde(default)]
+    revoked: Vec<Declaration>,
     definitions: BTreeMap<ObjectId, Declaration>,
     revoked_profiles: BTreeSet<String>,
     ports: ApprovedPorts,
@@ -62,12 +66,24 @@ type MapDelta<K, V> = BTreeMap<K, Option<V>>;
 impl GateDelta {
     /// Compares `gate` with `base`. The latter keeps its value, but shares its equal rules with `gate` afterwards.
     pub(crate) fn new(base: &mut Gate, gate: &Gate) -> Self {
-        let Gate { id, rules, retired, definitions, revoked_profiles, ports, tenants, site_modules, pending, counter } =
-            gate;
+        let Gate {
+            id,
+            rules,
+            retired,
+            revoked,
+            definitions,
+            revoked_profiles,
+            ports,
+            tenants,
+            site_modules,
+            pending,
+            counter,
+        } = gate;
         Self {
             id: id.clone(),
             rules: diff_rules(&mut base.rules, rules),
             retired: diff_rules(&mut base.retired, retired),
+            revoked: diff_rules(&mut base.revoked, revoked),
             definitions: diff_map(&base.definitions, definitions),
             revoked_profiles: (base.revoked_profiles != *revoked_profiles).then(|| revoked_profiles.clone()),
             ports: diff_map(&base.ports, ports),
@@ -84,6 +100,7 @@ impl GateDelta {
             id: self.id,
             rules: apply_rules(&base.rules, self.rules)?,
             retired: apply_rules(&base.retired, self.retired)?,
+            revoked: apply_rules(&base.revoked, self.revoked)?,
             definitions: apply_map(base.definitions, self.definitions),
             revoked_profiles: self.revoked_profiles.unwrap_or(base.revoked_profiles),
             ports: apply_map(base.ports, self.ports),

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use nova_engine::condition::RuleEntry;
-use nova_engine::data::UpstreamTls;
+use nova_engine::data::{Specificity, UpstreamTls};
 use nova_engine::input::FilteredContent;
+use nova_engine::transport::HTTP_PORT;
 
 use super::risk::{Risk, RiskKind};
 use super::scope::{self, CallerHash};
@@ -20,6 +21,24 @@ pub(super) struct Grant {
     pub(super) paths: Vec<Pattern>,
     caller: CallerHash,
     has_references: bool,
+}
+
+/// An option of a rule that admits special requests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) struct RequestOption {
+    pub(super) key: &'static str,
+    pub(super) risk: RiskKind,
+}
+
+/// The condition under which a rule to a host or an address range forwards an app's plaintext as it is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Plaintext {
+    /// The rule adds TLS, or carries only the app's own.
+    Never,
+    /// No other rule adds TLS for the host and port.
+    UnlessTlsIsAdded,
+    /// The rule has `tls: none`.
+    Always,
 }
 
 impl Grant {
@@ -39,12 +58,19 @@ impl Grant {
         Some(Self::new(rules::restore([&declaration]).rules.rules.pop()?, declaration))
     }
 
-    /// Returns this rule without audit mode.
-    pub(super) fn enforced(&self) -> Option<Arc<Self>> {
-        let mut source: serde_json::Value = serde_json::from_str(&self.declaration.source).ok()?;
-        source.pointer_mut("/rules/0")?.as_object_mut()?.remove("audit");
-        source.sort_all_objects();
-        Self::restore(Declaration { source: source.to_string(), ..self.declaration.clone() })
+    /// Returns this rule with another port of its external host or address range, for comparisons only.
+    pub(super) fn on_port(&self, new_port: u16) -> Arc<Self> {
+        let mut rule = Rule::clone(&self.rule);
+        if let Destination::External { port, .. } | Destination::Cidr { port, .. } = &mut rule.to {
+            *port = new_port;
+        }
+
+        Self::new(Arc::new(rule), Declaration::default())
+    }
+
+    /// Returns whether both forms are the same, apart from their location.
+    pub(super) fn has_source_of(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other) || self.declaration.source == other.declaration.source
     }
 
     /// Returns this rule as an entry of an [`OverlapIndex`](super::scope::OverlapIndex).
@@ -98,9 +124,20 @@ impl Grant {
         scope::covers(&self.rule, &other.rule) && (self.id == other.id || !(is_wider_host && has_settings))
     }
 
-    /// Returns whether the app may send any bytes, and so chooses its own TLS settings.
-    pub(super) fn is_passthrough(&self) -> bool {
-        self.rule.entry.l4 && self.rule.tls == UpstreamTls::Passthrough
+    /// Returns whether the rule forwards the app's own TLS to a host or an address range that is no wildcard.
+    pub(super) fn is_named_passthrough(&self) -> bool {
+        self.rule.tls == UpstreamTls::Passthrough && self.rule.to.specificity() == Specificity::Exact
+    }
+
+    pub(super) fn plaintext(&self) -> Plaintext {
+        let is_tls_port = self.rule.to.tcp_port().is_some_and(|port| port != HTTP_PORT);
+
+        match self.rule.tls {
+            UpstreamTls::None | UpstreamTls::Optional => Plaintext::Always,
+            UpstreamTls::Passthrough if !self.is_named_passthrough() && is_tls_port => Plaintext::Never,
+            UpstreamTls::Passthrough => Plaintext::UnlessTlsIsAdded,
+            UpstreamTls::Originate => Plaintext::Never,
+        }
     }
 
     /// Returns the methods, where `*` stands for all.
@@ -125,46 +162,30 @@ impl Grant {
         })
     }
 
-    /// Returns whether the rule keeps audit mode from allowing would-be denials on its pairs.
-    pub(super) fn enforces(&self) -> bool {
-        !self.rule.entry.audit || !self.rule.entry.credential.is_empty()
-    }
-
-    /// Returns whether the rule allows requests that it does not match, unless another rule of the pair enforces.
+    /// Returns whether the rule allows requests that it does not match.
     pub(super) fn audits(&self) -> bool {
-        !self.enforces() && !self.rule.entry.l4
+        self.rule.entry.audits()
     }
 
-    /// Returns the options that admit special requests, each with its risk and whether the rule sets it.
-    pub(super) fn options(&self) -> [(RiskKind, &'static str, bool); 5] {
+    /// Returns the options that the rule sets.
+    pub(super) fn options(&self) -> impl Iterator<Item = RequestOption> {
         // Exhaustive, so that a new condition does not compile until the review compares it.
         #[rustfmt::skip]
         let RuleEntry {
             upgrade, l4, encoded_slash, encoded_percent, empty_segments, literal_paths,
-            id: _, rank: _, disabled: _, methods: _, exact: _, prefix: _, segs: _, segs_prefix: _,
+            id: _, rank: _, methods: _, exact: _, prefix: _, segs: _, segs_prefix: _,
             audit: _, credential: _, src: _, jwt: _, icmp: _, mcp: _, refuses: _, strict: _,
         } = &self.rule.entry;
-        [
-            (RiskKind::UpgradeAdded, "upgrade", *l4 || !upgrade.is_empty()),
-            (RiskKind::EncodedSlashAdded, "encoded_slash", *encoded_slash),
-            (RiskKind::EncodedPercentAdded, "encoded_percent", *encoded_percent),
-            (RiskKind::EmptySegmentsAdded, "empty_segments", *empty_segments),
-            (RiskKind::LiteralPathsAdded, "literal_paths", *literal_paths),
-        ]
-    }
 
-    /// Returns whether the rule admits each kind of request that a rule for all paths or methods needs no option for.
-    pub(super) fn unchecked_requests(&self) -> [bool; 6] {
-        let entry = &self.rule.entry;
-        let any_target = entry.accepts_any_target();
-        [
-            any_target,
-            any_target || entry.literal_paths,
-            any_target || entry.literal_paths || entry.encoded_slash,
-            any_target || entry.literal_paths || entry.encoded_percent,
-            any_target || entry.literal_paths || entry.empty_segments,
-            entry.is_lenient() && self.has_method("*"),
-        ]
+        let option = |key, risk, is_set: bool| is_set.then_some(RequestOption { key, risk });
+        let options = [
+            option("upgrade", RiskKind::UpgradeAdded, *l4 || !upgrade.is_empty()),
+            option("encoded_slash", RiskKind::EncodedSlashAdded, *encoded_slash),
+            option("encoded_percent", RiskKind::EncodedPercentAdded, *encoded_percent),
+            option("empty_segments", RiskKind::EmptySegmentsAdded, *empty_segments),
+            option("literal_paths", RiskKind::LiteralPathsAdded, *literal_paths),
+        ];
+        options.into_iter().flatten()
     }
 
     /// Returns the privileges that this rule gives to a request and `other` does not. Losing one is not a risk, so
@@ -199,15 +220,23 @@ impl Grant {
             }
         };
 
-        // Inspecting the requests of an app that may send any bytes only narrows.
-        let is_app_choice = other.is_passthrough() && !self.rule.entry.l4;
+        // Inspecting the requests of an app that may use its own TLS only narrows.
+        let is_app_choice = other.rule.tls.passes_app_tls() && !self.rule.entry.l4;
         if let (Destination::External { ca, via, .. }, Destination::External { ca: old_ca, via: old_via, .. }) =
             (&self.rule.to, &other.rule.to)
         {
             compare(RiskKind::RouteChanged, "via", or_none(old_via.as_ref()), or_none(via.as_ref()));
-            if !is_app_choice {
+
+            let is_stricter = other.rule.tls == UpstreamTls::Optional && self.rule.tls == UpstreamTls::Passthrough;
+            if !is_app_choice && !is_stricter {
                 compare(RiskKind::TlsChanged, "tls", other.tls_mode(), self.tls_mode());
             }
+
+            let is_tls_only = other.rule.tls == UpstreamTls::Passthrough && other.plaintext() == Plaintext::Never;
+            if is_tls_only && self.plaintext() != Plaintext::Never {
+                compare(RiskKind::TlsChanged, "plaintext", "denied", "allowed");
+            }
+
             if !is_app_choice || ca.is_some() {
                 compare(RiskKind::CaChanged, "ca", or_none(old_ca.as_ref()), or_none(ca.as_ref()));
             }
@@ -237,21 +266,12 @@ impl Grant {
         risks
     }
 
-    /// Returns a key that is equal for rules with the same pairs, privileges, connection settings and audit mode.
-    pub(super) fn settings_key(&self) -> String {
-        let Rule { tenant, peer_tenant, from, to, port_numbers, aliases, entry, sni_optional, .. } = &*self.rule;
-        let credentials: Vec<_> = self.rule.credentials().collect();
-        let settings = (self.tls_mode(), self.rule.tls, sni_optional, entry.l4, entry.audit, credentials);
-        let filters = (self.rule.app_credentials, &entry.refuses);
-        format!("{:?}", (tenant, peer_tenant, from, to, port_numbers, aliases, settings, filters, &entry.icmp))
-    }
-
     fn tls_mode(&self) -> &'static str {
         match self.rule.tls {
             _ if self.rule.intercept => "intercept",
             UpstreamTls::Originate => "originate",
             UpstreamTls::Passthrough => "passthrough",
-            UpstreamTls::None => "none",
+            UpstreamTls::None | UpstreamTls::Optional => "none",
         }
     }
 }

@@ -121,8 +121,10 @@ fn shares_request(left: &Grant, right: &Grant) -> bool {
 
 /// Ignores the request target `*`, which `/**` excludes only by accident.
 fn allows_all_of(own: &Grant, other: &Grant) -> bool {
+    let has_methods = other.methods().all(|method| own.has_method(method));
+    let has_paths = other.paths.iter().all(|path| path.is_asterisk() || own.covers_path(path));
+
     own.covers_messages(other)
         && own.rule.entry.request_filters().all(|content| other.rule.entry.refuses(content))
-        && other.methods().all(|method| own.has_method(method))
-        && other.paths.iter().all(|path| path.is_asterisk() || own.covers_path(path))
+        && (own.audits() || (has_methods && has_paths))
 }

@@ -13,15 +13,15 @@
 //! The gate does no I/O and reads no clock. The caller persists it.
 
 mod budget;
-mod custom_names;
 mod definitions;
 mod delta;
+mod downgrades;
 mod grant;
 mod held;
 mod limits;
 mod pinning;
+mod plaintext;
 mod ports;
-mod precedence;
 mod revocation;
 mod risk;
 mod scope;
@@ -38,8 +38,8 @@ use nova_model::{Table, TenantSettings};
 use nova_proto::ids::PortName;
 use serde::{Deserialize, Serialize};
 
-use self::custom_names::CustomNames;
 pub(crate) use self::delta::{GateDelta, GateSnapshot};
+pub use self::downgrades::plaintext_warnings;
 use self::grant::{Grant, rules_of};
 use self::held::Accepted;
 pub use self::held::{Approval, ApprovalError, Approvals, BundleSigner, Held};
@@ -62,6 +62,10 @@ pub struct Gate {
     /// pair.
     #[serde(with = "grant::as_declarations")]
     retired: Vec<Arc<Grant>>,
+    /// The last approved forms of the rules that add TLS, and are out of force while a rule for their pairs is still
+    /// written: it has lost its credential or CA, or is held.
+    #[serde(default, skip_serializing_if = "Vec::is_empty", with = "grant::as_declarations")]
+    revoked: Vec<Arc<Grant>>,
     /// The credentials and CAs in force.
     definitions: BTreeMap<ObjectId, Declaration>,
     revoked_profiles: BTreeSet<String>,
@@ -94,16 +98,8 @@ pub struct Review {
 impl Review {
     /// Removes the rules that are approved, but must grant nothing at present.
     pub fn withhold(&mut self, is_unused: impl Fn(&Rule) -> bool) {
-        let rules = &mut self.rules.rules;
-        let mut withheld: Vec<_> = rules.extract_if(.., |rule| is_unused(rule)).collect();
-        withheld.retain(|rule| !rule.entry.audit);
-
-        // The review has counted on them to keep their pairs out of audit mode.
-        for rule in rules.iter_mut().filter(|rule| rule.entry.audit) {
-            if withheld.iter().any(|other| scope::overlaps(rule, other)) {
-                Arc::make_mut(rule).entry.audit = false;
-            }
-        }
+        let withheld = self.rules.rules.extract_if(.., |rule| is_unused(rule));
+        self.rules.inactive.extend(withheld.filter(|rule| rule.adds_tls()));
     }
 }
 
@@ -114,6 +110,7 @@ impl Gate {
             id: id.to_owned(),
             rules: Vec::new(),
             retired: Vec::new(),
+            revoked: Vec::new(),
             definitions: BTreeMap::new(),
             revoked_profiles: BTreeSet::new(),
             ports: BTreeMap::new(),
@@ -253,7 +250,8 @@ impl Gate {
         grants
     }
 
-    /// Steps towards the proposal until nothing changes. Returns the definitions in force and the held changes.
+    /// Steps towards the proposal until nothing changes. Returns the definitions in force with the inactive rules, and
+    /// the held changes.
     fn settle(&mut self, proposal: &Proposal, proposed: &[Arc<Grant>], accepted: &Accepted) -> (RuleSet, Vec<Held>) {
         let mut result = Default::default();
         let mut accepted = accepted;
@@ -262,22 +260,23 @@ impl Gate {
             let previous = self.definitions.clone();
             let mut held = definitions::step(&mut self.definitions, &self.rules, proposal, accepted);
             let definitions = rules::restore(self.definitions.values()).rules;
-            let replaced = definitions::replaced(&previous, &self.definitions, accepted);
 
             let outcome = transition::step(&transition::Inputs {
                 in_force: &self.rules,
                 retired: &self.retired,
+                revoked: &self.revoked,
                 proposed,
                 proposal,
+                previous_definitions: &previous,
                 definitions: &definitions,
-                custom_names: CustomNames::new(&definitions, &replaced),
                 accepted,
             });
             let is_settled = (outcome.is_complete && held.is_empty()) || outcome.in_force == self.rules;
             self.rules = outcome.in_force;
             self.retired = outcome.retired;
+            self.revoked = outcome.revoked;
             held.extend(outcome.held);
-            result = (definitions, held);
+            result = (RuleSet { inactive: outcome.inactive, ..definitions }, held);
 
             if is_settled {
                 break;

@@ -11,7 +11,7 @@ use nova_proto::ids::PortName;
 use serde_json::{Value, json};
 
 use super::grant::Grant;
-use super::scope;
+use super::scope::{self, PairKey};
 use crate::rules::{Destination, MAX_PORT_NUMBERS, PortPattern, Proposal, Rule};
 
 /// The replicas that have each port name, with the port's number.
@@ -34,7 +34,7 @@ pub(super) fn pin(
         }
 
         // Approved numbers stay, so that neither scaling to zero nor a rollback needs another approval.
-        let mut numbers = approved.get(&pair_key(rule)).cloned().unwrap_or_default();
+        let mut numbers = approved.get(&PairKey::new(rule)).cloned().unwrap_or_default();
         for (workload, number) in ports.get(port.as_str()).into_iter().flatten() {
             if numbers.len() < MAX_PORT_NUMBERS && is_callee(rule, workload) {
                 numbers.insert(*number);
@@ -50,21 +50,16 @@ pub(super) fn pin(
     }
 }
 
-/// Returns the numbers that all rules of a pair have in force, by [`pair_key`].
-fn approved_numbers(in_force: &[Arc<Grant>]) -> HashMap<String, BTreeSet<u16>> {
+/// Returns the numbers that all rules of a pair have in force.
+fn approved_numbers(in_force: &[Arc<Grant>]) -> HashMap<PairKey<'_>, BTreeSet<u16>> {
     let mut approved = HashMap::new();
     for rule in in_force.iter().map(|grant| &grant.rule) {
         if let Some(numbers) = &rule.port_numbers {
-            let shared = approved.entry(pair_key(rule)).or_insert_with(|| numbers.clone());
+            let shared = approved.entry(PairKey::new(rule)).or_insert_with(|| numbers.clone());
             shared.retain(|number| numbers.contains(number));
         }
     }
     approved
-}
-
-/// Returns a key for the two sides of a rule. Unlike the rule's ID, it survives renaming.
-fn pair_key(rule: &Rule) -> String {
-    format!("{:?}", (&rule.tenant, &rule.peer_tenant, &rule.from, &rule.to))
 }
 
 fn index_ports(table: &Table) -> PortsByName<'_> {

@@ -82,7 +82,7 @@ pub(super) fn step(
         }
 
         for index in selecting {
-            if must_exclude(&in_force[index], &widening.grants) {
+            if widening.grants.iter().any(|widened| widened.id == in_force[index].id) {
                 let rule = Arc::make_mut(&mut rules[index]);
                 rule.excluded_ports.insert((port.replicas[0].key(), port.name.clone()));
             }
@@ -231,13 +231,6 @@ fn applicable_kinds(rule: &Rule, kinds: &PortKinds) -> PortKinds {
 
 fn allows_plaintext(rule: &Rule, mode: Mode) -> bool {
     caller_kind(rule) == CallerKind::Cidr && mode != Mode::Tls
-}
-
-/// Returns whether `grant` is one of `widened`, or an audit-mode rule that would open a pair without them.
-fn must_exclude(grant: &Grant, widened: &[&Grant]) -> bool {
-    widened.iter().any(|other| {
-        other.id == grant.id || (grant.audits() && other.enforces() && scope::overlaps(&grant.rule, &other.rule))
-    })
 }
 
 fn describe<'a>(kinds: impl Iterator<Item = &'a (Mode, Protocol)>) -> String {

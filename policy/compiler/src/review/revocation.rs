@@ -107,13 +107,7 @@ fn fit_within(grant: &Arc<Grant>, approved: &Grant) -> Option<Arc<Grant>> {
         return None;
     }
 
-    let mut fitted = with_destination_of(grant, approved)?;
-
-    // The gate enforces an audit-mode rule when another rule of its pair disappears, for example with its Service.
-    if fitted.audits() && approved.enforces() {
-        fitted = fitted.enforced()?;
-    }
-
+    let fitted = with_destination_of(grant, approved)?;
     let is_covered = scope::covers(&approved.rule, &fitted.rule);
     (is_covered && widening::risks(&fitted, &[approved], &[approved]).is_empty()).then_some(fitted)
 }

@@ -72,8 +72,6 @@ pub enum RiskKind {
     McpWidened,
     /// The definition of a credential that is in use changed.
     CredentialDefinition,
-    /// A rule moved ahead of one with different settings.
-    RuleOrder,
     /// A syscall profile is no longer revoked.
     ProfileUnrevoked,
     /// The tenant changed too many overlapping rules at once for the gate to compare them.

@@ -9,10 +9,26 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use nova_engine::condition::TokenEntry;
 use nova_model::host::{Host, HostKind};
+use nova_proto::ids::TenantId;
 
-use crate::rules::{Destination, HostPattern, PeerPattern, PortPattern, Rule, Source, UriPattern};
+use crate::rules::{Destination, HostPattern, PeerPattern, PeerTenant, PortPattern, Rule, Source, UriPattern};
 
 type Labels = BTreeMap<String, String>;
+
+/// The two sides of a rule. Unlike the rule's ID, this key survives renaming.
+#[derive(PartialEq, Eq, Hash)]
+pub(super) struct PairKey<'r> {
+    tenant: &'r TenantId,
+    peer_tenant: Option<&'r PeerTenant>,
+    from: &'r Source,
+    to: &'r Destination,
+}
+
+impl<'r> PairKey<'r> {
+    pub(super) fn new(rule: &'r Rule) -> Self {
+        Self { tenant: &rule.tenant, peer_tenant: rule.peer_tenant.as_ref(), from: &rule.from, to: &rule.to }
+    }
+}
 
 /// Returns whether `own` applies to every pair that `other` does.
 pub(super) fn covers(own: &Rule, other: &Rule) -> bool {
@@ -256,7 +272,7 @@ impl<'r> OverlapIndex<'r> {
 
     /// Returns the positions of the rules that may share a pair with `rule`, in ascending order, and the number of
     /// index entries that were visited.
-    pub(super) fn search(&self, rule: &'r Rule) -> (Vec<usize>, usize) {
+    pub(super) fn search(&self, rule: &Rule) -> (Vec<usize>, usize) {
         let is_overlapping = |index: &usize| overlaps(rule, self.rules[*index]);
         let count = self.rules.len();
         if self.scanned.get() < MAX_SCANS * count {
@@ -268,7 +284,7 @@ impl<'r> OverlapIndex<'r> {
             return (found, 0);
         }
 
-        let groups = self.groups.get_or_init(|| self.build());
+        let groups: &HashMap<(&str, usize), Groups<'_>> = self.groups.get_or_init(|| self.build());
         let candidates = requirements(rule).into_iter().enumerate().map(|(side, required)| {
             let groups = groups.get(&(rule.tenant.as_str(), side)).into_iter().flatten();
             let lists = groups.filter_map(|(name, (all, by_value))| {

@@ -173,9 +173,9 @@ fn extra_risks(grant: &Grant, covering: &[&Grant], has_known_requests: bool) -> 
 fn extras_beyond(grant: &Grant, other: Option<&Grant>) -> Vec<Risk> {
     let mut risks = grant.privileges_beyond(other);
     risks.extend(grant.messages_beyond(other));
-    for (index, (kind, name, is_set)) in grant.options().into_iter().enumerate() {
-        if is_set && !grant.rule.entry.l4 && other.is_none_or(|other| !other.options()[index].2) {
-            risks.push(Risk::new(kind, format!("sets {name}")));
+    for option in grant.options().filter(|_| !grant.rule.entry.l4) {
+        if other.is_none_or(|other| other.options().all(|known| known != option)) {
+            risks.push(Risk::new(option.risk, format!("sets {}", option.key)));
         }
     }
 

@@ -48,6 +48,9 @@ pub(super) fn resolve(claims: Vec<Claim>, approved: &Approved<'_>, proposal: &mu
             && let Some(report) = proposal.reference_errors(rule)
         {
             proposal.report.problems.extend(report.problems.iter().cloned());
+            if rule.adds_tls() {
+                proposal.rules.inactive.push(Arc::clone(rule));
+            }
             claim.object = Err(report);
         }
     }

@@ -29,6 +29,7 @@ pub use proposal::{Approved, Declaration, ObjectId, ParseObjectIdError, PartialR
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::sync::Arc;
 
 use ipnet::IpNet;
@@ -54,6 +55,9 @@ pub const MAX_PEM_BYTES: usize = 1024 * 1024;
 pub struct RuleSet {
     /// Rules in file order. The gate and the compiler recognize an unchanged rule by its address.
     pub rules: Vec<Arc<Rule>>,
+    /// Rules that add TLS, and are written but not in force, such as one whose credential is revoked. They grant
+    /// nothing, but no other rule may forward the plaintext that was meant for them.
+    pub inactive: Vec<Arc<Rule>>,
     /// CAs that authenticate external clients and servers.
     pub external_cas: Vec<ExternalCa>,
     /// Credential definitions that rules can reference, by name.
@@ -115,6 +119,11 @@ impl Rule {
         if let Some(PeerTenant::Callee(tenant)) = &self.peer_tenant { tenant } else { &self.tenant }
     }
 
+    /// Returns whether the supervisor adds TLS to an app's plaintext for an external host.
+    pub fn adds_tls(&self) -> bool {
+        self.tls == UpstreamTls::Originate && matches!(self.to, Destination::External { .. })
+    }
+
     /// Returns the key that orders the rules which allow one call. File order breaks ties.
     pub(crate) fn preference(&self) -> Preference {
         let lacks_credential = self.entry.credential.is_empty();
@@ -153,7 +162,7 @@ pub(crate) struct Preference {
 }
 
 /// The other tenant of a rule. A rule grants only its owner's half of a call, so the call needs a rule from each.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum PeerTenant {
     /// `from.tenant`: the rule grants only ingress.
     Caller(TenantId),
@@ -162,7 +171,7 @@ pub enum PeerTenant {
 }
 
 /// The `from` side of a rule.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Source {
     /// A single workload.
     Workload(WorkloadId),
@@ -184,7 +193,7 @@ pub enum Source {
 }
 
 /// A pattern for the name in a certificate from an external CA.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum PeerPattern {
     /// Matches the SPIFFE ID.
     Uri(UriPattern),
@@ -195,7 +204,7 @@ pub enum PeerPattern {
 }
 
 /// The `to` side of a rule.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Destination {
     /// A port of one workload.
     Workload {
@@ -258,6 +267,14 @@ impl Destination {
         }
     }
 
+    /// Returns the TCP port, if the destination is an external host or an address range.
+    pub(crate) fn tcp_port(&self) -> Option<u16> {
+        match self {
+            Self::External { port, udp: false, .. } | Self::Cidr { port, udp: false, .. } => Some(*port),
+            _ => None,
+        }
+    }
+
     /// Returns the private ranges that an external host may resolve to.
     pub(crate) fn addresses(&self) -> &[IpNet] {
         if let Self::External { addresses, .. } = self { addresses } else { &[] }
@@ -282,7 +299,7 @@ impl Destination {
 }
 
 /// The ports of a workload that a rule applies to.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum PortPattern {
     /// The port with this name, which each callee must declare.
     Name(PortName),
@@ -308,7 +325,7 @@ impl PortPattern {
 }
 
 /// An exact host name or a wildcard.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum HostPattern {
     /// Matches this name only.
     Exact(Host),
@@ -323,8 +340,17 @@ impl HostPattern {
     }
 }
 
+impl fmt::Display for HostPattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Exact(host) => host.fmt(f),
+            Self::Suffix(suffix) => write!(f, "*{suffix}"),
+        }
+    }
+}
+
 /// A pattern for SPIFFE IDs issued by an external CA.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum UriPattern {
     /// Matches this ID only.
     Exact(SpiffeId),

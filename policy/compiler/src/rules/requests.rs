@@ -84,7 +84,7 @@ pub(super) fn read_tls(reader: &mut Reader<'_>, map: &Map<'_>, to: &Destination,
     let choices = [
         ("originate", (UpstreamTls::Originate, false)),
         ("passthrough", (UpstreamTls::Passthrough, false)),
-        ("none", (UpstreamTls::None, false)),
+        ("none", (if http { UpstreamTls::None } else { UpstreamTls::Optional }, false)),
         ("intercept", (UpstreamTls::Originate, true)),
     ];
 
@@ -106,8 +106,6 @@ pub(super) fn read_tls(reader: &mut Reader<'_>, map: &Map<'_>, to: &Destination,
         let message = "requests inside the app's own TLS cannot be read, so the http block can never match";
         let remedy = "use tls: originate and call http://, use tls: intercept, or drop the http block";
         reader.fail(node.position, message, remedy);
-    } else if !http && tls == UpstreamTls::None {
-        reader.fail(node.position, "tls: none is for plaintext HTTP and needs an http block", "use tls: passthrough");
     }
 
     (tls, intercept)

@@ -1,12 +1,12 @@
 //! Compares the policy decision in one audit record with the decision of the proposed rules.
 
-use nova_audit::{Direction, NetworkRecord, Phase, Reason};
+use nova_audit::{Direction, NetworkRecord, Phase, Reason, Verdict};
 use nova_engine::data::NodeData;
 use nova_engine::decision::{Decision, DecisionReason};
 use nova_engine::input::{Input, LOCAL_CA, McpMessage};
 use nova_engine::reference;
 use nova_engine::site::SitePolicy;
-use nova_engine::transport::app_tls_input;
+use nova_engine::transport::{PlaintextHandling, app_tls_input, dial_target, plaintext_handling, repeated_input};
 use nova_model::DEV_TRUST_DOMAIN;
 use serde::Serialize;
 
@@ -28,8 +28,6 @@ pub enum Unjudged {
     UnseenRequests,
     /// The outcome depends on a bearer token or a claim that no rule read at the time.
     UnseenToken,
-    /// The request may have named no port, in which case a rule for port 80 decides it.
-    UnseenPort,
 }
 
 impl Unjudged {
@@ -43,7 +41,6 @@ impl Unjudged {
             Self::UnknownWorkload => "calls from or to a workload that is not in the table",
             Self::UnseenRequests => "denied or opaque connections whose requests were not seen",
             Self::UnseenToken => "requests whose token or claims were not recorded",
-            Self::UnseenPort => "requests that may have named no port, and could now use 80",
         }
     }
 }
@@ -66,6 +63,7 @@ pub(super) fn compare(data: &NodeData, site: &mut SitePolicy, record: &NetworkRe
         input = input.with_trust_domain(DEV_TRUST_DOMAIN);
     }
 
+    input = repeated_input(data, &input, record);
     if input.phase() == Phase::Opaque && record.reason == Reason::NeedsOpaqueGrant {
         input = app_tls_input(data, &input);
     }
@@ -86,8 +84,9 @@ pub(super) fn compare(data: &NodeData, site: &mut SitePolicy, record: &NetworkRe
     if !proposed.allow && needs_unseen_token(data, &input, record) {
         return Err(Unjudged::UnseenToken);
     }
-    if may_use_port_80(data, &input, record) {
-        return Err(Unjudged::UnseenPort);
+
+    if proposed.allow && lacks_required_tls(data, &input, &proposed, record) {
+        proposed = Decision::deny(DecisionReason::TlsRequired);
     }
 
     // Site modules see the peer in its real trust domain.
@@ -109,8 +108,22 @@ fn recorded_decision(record: &NetworkRecord) -> Result<(Input, bool), Unjudged> 
         // The app sent TLS into a tunnel that had been denied as an opaque stream.
         (Phase::Connect, Some(Reason::NeedsOpaqueGrant | Reason::AppTlsToWorkload)) => (input.opaque(), false),
         (Phase::Connect, reason) => (input, !matches!(reason, Some(Reason::NoGrant | Reason::SiteDenied))),
+        (_, Some(Reason::TlsRequired)) => (input, record.verdict == Verdict::WouldDeny),
         _ => (input, !record.rule.is_empty()),
     })
+}
+
+/// Returns whether the app sent plaintext, which `decision` does not forward. The record of a tunnel shows that only if
+/// it needed TLS at the time.
+fn lacks_required_tls(data: &NodeData, input: &Input, decision: &Decision, record: &NetworkRecord) -> bool {
+    let Some(target) = dial_target(data, input, decision) else { return false };
+    let handling = plaintext_handling(data, input, &target);
+
+    if input.phase() == Phase::Request {
+        !record.intercepted && handling == PlaintextHandling::Deny
+    } else {
+        record.reason == Reason::TlsRequired && !handling.forwards()
+    }
 }
 
 fn decide(data: &NodeData, input: &Input) -> Decision {
@@ -164,14 +177,4 @@ fn needs_unseen_token(data: &NodeData, input: &Input, record: &NetworkRecord) ->
             *token.issuer == *required.issuer && required.claims.keys().any(|name| token.claim(name).is_empty())
         }
     })
-}
-
-/// Returns whether port 80 may now decide the request. One without a port is recorded with 443 if 80 has no rule.
-fn may_use_port_80(data: &NodeData, input: &Input, record: &NetworkRecord) -> bool {
-    let may_lack_port = record.upgraded || record.reason == Reason::NoGrant;
-    let has_rule = |host| decide(data, &Input::egress_connect(input.workload(), host, 80)).allow;
-    input.phase() == Phase::Request
-        && input.dest_port() == Some(443)
-        && may_lack_port
-        && input.host().is_some_and(has_rule)
 }

@@ -98,7 +98,7 @@ fn binds_identities_to_their_ca() {
 }
 
 #[test]
-fn limits_audit_mode_to_all_audit_pairs() {
+fn audit_rule_opens_its_pair() {
     let rules = "
 credentials: [{name: key, form: bearer, hosts: [api.example.com], owner: security}]
 rules:
@@ -113,8 +113,8 @@ rules:
     let unmatched = decide(&policy, &Input::egress_request("service-a", &new, 443, "POST", &path("/z")));
     assert_eq!((unmatched.allow, unmatched.would_deny, &*unmatched.rule_id), (true, true, "a-audit"));
 
-    let enforced = decide(&policy, &Input::egress_request("x", &new, 443, "POST", &path("/z")));
-    assert_eq!((enforced.allow, enforced.reason), (false, DecisionReason::L7Mismatch));
+    let beside_enforcing = decide(&policy, &Input::egress_request("x", &new, 443, "POST", &path("/z")));
+    assert_eq!((beside_enforcing.reason, &*beside_enforcing.rule_id), (DecisionReason::WouldDeny, "b-audit"));
 
     let opaque = decide(&policy, &Input::egress_opaque("service-a", &new, 443));
     assert_eq!((opaque.allow, opaque.reason), (false, DecisionReason::NeedsOpaqueGrant));

@@ -18,6 +18,9 @@ rules:
 - {id: models, tenant: t, from: {workload: x}, to: {external: api.test, port: 443},
    http: {paths: [/models]}, tls: intercept}
 - {id: open, tenant: t, from: {workload: x}, to: {external: open.test, port: 443}}
+- {id: plain, tenant: t, from: {workload: x}, to: {external: '*.plain.test', port: 80}}
+- {id: pay, tenant: t, from: {workload: x}, to: {external: a.plain.test, port: 443}, http: {paths: [/pay]}}
+- {id: ssh, tenant: t, from: {workload: x}, to: {external: '*.git.test', port: 22}}
 ";
 
 fn load() -> Policy {
@@ -34,6 +37,8 @@ fn explains_urls_and_hints_at_narrow_fix() {
     for (call, is_allowed, expected) in [
         ("https://docs.test/guide", false, "set `tls: intercept`"),
         ("http://docs.test/guide?page=2#top", true, "the app must call http://"),
+        ("http://a.plain.test/other", false, "go to port 443, and not to rule plain"),
+        ("a.git.test:22", true, "rule ssh carries only the app's own TLS"),
         ("POST https://open.test:443", true, ""),
         ("https://open.test:8443/", false, "no rule"),
         ("PUT https://api.test/files", false, "repeat that rule's `credential: key`, `addresses: [10.1.0.0/16]`"),

@@ -9,7 +9,6 @@
 //! names a condition. To add one, write the module, list it in [`ALL`], add its fields to [`RuleEntry`] and mirror it
 //! in the Rego policy, `nova_policy::spec` and `nova_policy::review`. Property tests check that they agree.
 
-mod enabled;
 mod filters;
 mod icmp;
 mod mcp;
@@ -37,7 +36,7 @@ pub use paths::MAX_PATHS;
 pub use token::TokenEntry;
 
 /// All conditions, in the order that `explain` lists them.
-pub const ALL: [&dyn Condition; 9] = [
+pub const ALL: [&dyn Condition; 8] = [
     &source_range::SourceRange,
     &token::BearerToken,
     &icmp::Icmp,
@@ -46,7 +45,6 @@ pub const ALL: [&dyn Condition; 9] = [
     &upgrade::Upgrade,
     &mcp::Mcp,
     &filters::Filters,
-    &enabled::Enabled,
 ];
 
 /// A compiled rule, as read by the policy engines.
@@ -92,7 +90,7 @@ pub struct RuleEntry {
     /// credential, `mcp` and `refuses` imply this.
     #[serde(skip_serializing_if = "Not::not")]
     pub strict: bool,
-    /// Audit mode: mismatching requests are logged but allowed, unless another rule of the pair enforces.
+    /// Audit mode: the requests of the pair that no rule matches are logged but allowed. See [`RuleEntry::audits`].
     #[serde(skip_serializing_if = "Not::not")]
     pub audit: bool,
     /// Name of the credential to inject, or empty for none.
@@ -116,12 +114,14 @@ pub struct RuleEntry {
     /// Allowed ICMP types and rate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub icmp: Option<IcmpEntry>,
-    /// Set if the rule is invalid. It grants nothing, but keeps its pair out of audit mode.
-    #[serde(skip_serializing_if = "Not::not")]
-    pub disabled: bool,
 }
 
 impl RuleEntry {
+    /// Returns whether the rule allows requests that it does not match. One with a credential never does.
+    pub fn audits(&self) -> bool {
+        self.audit && self.credential.is_empty() && !self.l4
+    }
+
     /// Returns whether only the rule's methods and paths depend on how a server interprets the request.
     pub fn is_lenient(&self) -> bool {
         let reads_request = !self.credential.is_empty() || self.mcp.is_some() || !self.refuses.is_empty();
@@ -223,8 +223,6 @@ pub enum ConditionScope {
     Pair,
     /// On mismatch, the rule does not match the request. Not checked for connections or opaque streams.
     Request,
-    /// On mismatch, the rule grants nothing but still belongs to the pair.
-    Grant,
 }
 
 /// The result of one comparison between a rule and an input, as shown by `explain`.

@@ -7,7 +7,9 @@ use std::collections::BTreeSet;
 
 use nova_model::host::Host;
 
-use super::{CalleePort, Egress, EgressTarget, IngressPort, NodeData, Peers, RuleEntry, WorkloadEntry};
+use super::{
+    CalleePort, Egress, EgressTarget, InactiveTlsRule, IngressPort, NodeData, Peers, RuleEntry, WorkloadEntry,
+};
 
 /// Stands for the UID of each pod that [`NodeData::pods`] does not list.
 pub const OTHER_PODS: &str = "*";
@@ -56,6 +58,12 @@ impl NodeData {
     /// Returns the egress tables of `source`: its own and those of its groups.
     pub fn egress_tables(&self, source: &str) -> impl Iterator<Item = &Egress> {
         self.subjects(source).filter_map(|subject| self.egress.get(subject))
+    }
+
+    /// Returns the rules of `source` that would add TLS for `host` on some port, if they were in force.
+    pub fn inactive_tls_rules(&self, source: &str, host: &Host) -> impl Iterator<Item = &InactiveTlsRule> {
+        let rules = self.egress_tables(source).flat_map(|table| &table.inactive_tls);
+        rules.filter(|rule| rule.covers_host(host))
     }
 
     /// Returns the ingress tables of `target` with their port names. A port can have several.
@@ -168,10 +176,7 @@ impl NodeData {
                 .iter()
                 .filter_map(move |port| Some((port, port.target(&self.trust_domain, own_tenant, tenant, name)?)))
         });
-        ports.flat_map(move |(port, target)| {
-            let rules = self.port_rules(source, port).filter(|rule| !rule.disabled);
-            rules.map(move |rule| (rule.id.as_str(), target))
-        })
+        ports.flat_map(move |(port, target)| self.port_rules(source, port).map(move |rule| (rule.id.as_str(), target)))
     }
 }
 

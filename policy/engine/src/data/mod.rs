@@ -23,8 +23,8 @@ pub use groups::{CalleePort, Peers};
 pub(crate) use lookup::bare_name;
 pub use lookup::{OTHER_PODS, pod_subject};
 pub use pairs::{
-    DnsSuffix, Egress, EgressCidr, ExternalPeers, IcmpRange, IngressCidr, IngressPods, IngressPort, PrefixEntry,
-    SuffixEntry,
+    DnsSuffix, Egress, EgressCidr, ExternalPeers, IcmpRange, InactiveTlsRule, IngressCidr, IngressPods, IngressPort,
+    PrefixEntry, SuffixEntry,
 };
 pub use target::{ANY_HOST, AppCredentials, EgressTarget, Specificity, UpstreamTls};
 pub use tenant::{AUDIT_RULE, TenantEntry};

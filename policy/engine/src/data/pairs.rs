@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
+use nova_model::host::{Host, HostKind};
 use serde::{Deserialize, Serialize};
 
+use super::ANY_HOST;
 use crate::condition::RuleEntry;
 use crate::input::OrdinaryPod;
 
@@ -30,6 +32,9 @@ pub struct Egress {
     /// Rules for ICMP destinations.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub icmp: Vec<IcmpRange>,
+    /// Rules that add TLS, and are not in force. Rego does not read them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub inactive_tls: Vec<InactiveTlsRule>,
     /// Rules for UDP, in `exact`, `suffix` and `cidr` tables of their own. Releases without UDP reject this field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub udp: Option<Box<Egress>>,
@@ -44,12 +49,35 @@ impl Egress {
     /// Returns the TCP and ICMP rules, except those for groups, in unspecified order.
     pub(crate) fn rules(&self) -> impl Iterator<Item = &RuleEntry> {
         // Exhaustive, so that a new table cannot be forgotten.
-        let Self { exact, suffix, public, cidr, icmp, groups: _, udp: _ } = self;
+        let Self { exact, suffix, public, cidr, icmp, groups: _, inactive_tls: _, udp: _ } = self;
 
         let suffix = suffix.iter().map(|entry| &entry.rules);
         let cidr = cidr.iter().map(|entry| &entry.rules);
         let icmp = icmp.iter().map(|entry| &entry.rules);
         exact.values().chain(public.values()).chain(suffix).chain(cidr).chain(icmp).flatten()
+    }
+}
+
+/// A rule that adds TLS and is not in force, for example because its credential was revoked. It grants nothing, but the
+/// app still sends plaintext to its destination, which no other rule may then forward as it is.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct InactiveTlsRule {
+    /// Rule ID from the rules file.
+    pub id: String,
+    /// An exact host name, a wildcard starting with `*.`, or [`ANY_HOST`].
+    pub host: String,
+    /// Destination port.
+    pub port: u16,
+}
+
+impl InactiveTlsRule {
+    pub(super) fn covers_host(&self, host: &Host) -> bool {
+        match self.host.strip_prefix('*') {
+            _ if self.host == ANY_HOST => host.kind() == HostKind::Public,
+            Some(suffix) => host.as_str().ends_with(suffix),
+            None => host.as_str() == self.host,
+        }
     }
 }
 

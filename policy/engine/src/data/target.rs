@@ -139,10 +139,8 @@ impl EgressTarget {
     /// Returns how closely the target's rule names its hosts.
     pub fn specificity(&self) -> Specificity {
         match self {
-            Self::External { host, .. } if let Some(suffix) = host.strip_prefix('*') => {
-                Specificity::Wildcard(suffix.len())
-            }
-            _ => Specificity::Exact,
+            Self::External { host, .. } => Specificity::new(host),
+            Self::Workload { .. } | Self::Cidr { .. } => Specificity::Exact,
         }
     }
 
@@ -175,9 +173,10 @@ impl EgressTarget {
                 next_aliases.clone_from(aliases)
             }
             (
-                Self::External { host, addresses, sni_optional, app_credentials, deny_get_body, .. },
+                Self::External { host, tls, addresses, sni_optional, app_credentials, deny_get_body, .. },
                 Self::External {
                     host: next_host,
+                    tls: next_tls,
                     addresses: next_addresses,
                     sni_optional: still_optional,
                     app_credentials: next_credentials,
@@ -190,6 +189,11 @@ impl EgressTarget {
                 *next_credentials = (*next_credentials).max(*app_credentials);
                 *still_denied |= *deny_get_body;
                 next_host.clone_from(host);
+
+                // Whether the connection may go without TLS also depends on other rules, so the caller checks that.
+                if tls.passes_app_tls() && next_tls.passes_app_tls() {
+                    *next_tls = *tls;
+                }
                 if addresses.iter().all(|range| next_addresses.iter().any(|wider| wider.contains(range))) {
                     next_addresses.clone_from(addresses);
                 }
@@ -231,16 +235,35 @@ pub enum Specificity {
     Exact,
 }
 
+impl Specificity {
+    /// The specificity of [`ANY_HOST`].
+    pub const ANY_HOST: Self = Self::Wildcard(0);
+
+    pub(crate) fn new(host_pattern: &str) -> Self {
+        host_pattern.strip_prefix('*').map_or(Self::Exact, |suffix| Self::Wildcard(suffix.len()))
+    }
+}
+
 /// The supervisor's TLS behaviour towards an external host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum UpstreamTls {
     /// The app sends plaintext, and the supervisor originates TLS to the host.
     Originate,
-    /// Bytes are copied unchanged, including any TLS from the app.
+    /// Bytes are copied unchanged. [`plaintext_handling`](crate::transport::plaintext_handling) says whether they must
+    /// be the app's own TLS.
     Passthrough,
+    /// Bytes are copied unchanged, with or without the app's own TLS. This is `tls: none` without an `http` block.
+    Optional,
     /// Plaintext HTTP on both sides.
     None,
+}
+
+impl UpstreamTls {
+    /// Returns whether the app's own TLS is forwarded unread.
+    pub fn passes_app_tls(self) -> bool {
+        matches!(self, Self::Passthrough | Self::Optional)
+    }
 }
 
 /// The treatment of credentials that an app puts in its own requests, from the most to the least permissive.

@@ -70,6 +70,15 @@ impl NodeData {
         }
     }
 
+    /// Returns whether audit mode lets `source` call a `port` that the workload `host` of its own tenant declares.
+    pub(crate) fn audits_declared_port(&self, source: &str, host: &Host, port: u16) -> bool {
+        let Some((own_tenant, entry)) = self.tenant_of(source) else { return false };
+        let HostKind::Workload { name, tenant } = host.kind() else { return false };
+
+        let is_own = tenant.is_none_or(|tenant| tenant == own_tenant);
+        is_own && entry.ports.get(name).is_some_and(|ports| ports.contains_key(&port))
+    }
+
     /// Returns the dial target of an egress call under [`AUDIT_RULE`].
     pub(crate) fn audit_target(&self, input: &Input) -> Option<EgressTarget> {
         if !self.is_open_in_audit_mode(input) {

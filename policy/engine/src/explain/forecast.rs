@@ -4,7 +4,7 @@
 use nova_audit::{Code, DetailCode, Direction, NetworkRecord, Phase, Reason, Verdict};
 use serde::Serialize;
 
-use super::hints::{intercepts, is_http_port, targets, tls_hint};
+use super::hints::{intercepts, is_http_port, targets, tls_hint, tls_required_hint};
 use crate::data::{EgressTarget, UpstreamTls};
 use crate::decision::{Decision, DecisionReason};
 use crate::engine::Policy;
@@ -56,11 +56,15 @@ impl Obstacle {
 
 /// Predicts the outcome of `input` under `policy`, given the audit `record` of an earlier attempt.
 pub fn forecast(policy: &Policy, input: &Input, record: &NetworkRecord) -> Forecast {
+    let dialed_port = if record.upgraded { Some(transport::HTTP_PORT) } else { input.dest_port() };
+    let input = &transport::repeated_input(policy.data(), input, record);
+    let is_upgraded = input.dest_port() != dialed_port;
+
     let explanation = super::explain(policy, input);
     let decision = &explanation.decision;
     let is_tunnel = input.direction() == Direction::Egress && input.phase() == Phase::Opaque;
     let obstacle = match decision.reason {
-        DecisionReason::NeedsOpaqueGrant if is_tunnel => match tunnel_obstacle(policy, input) {
+        DecisionReason::NeedsOpaqueGrant if is_tunnel => match tunnel_obstacle(policy, input, is_upgraded) {
             denial @ Some(Obstacle { verdict: ForecastVerdict::Deny, .. }) => denial,
             other => recorded_obstacle(policy, input, decision, record).or(other),
         },
@@ -94,14 +98,14 @@ fn lacks_target(policy: &Policy, input: &Input, decision: &Decision) -> bool {
 }
 
 /// Judges a tunnel to a destination that has only rules with an `http` block. The supervisor opens it and inspects it.
-fn tunnel_obstacle(policy: &Policy, input: &Input) -> Option<Obstacle> {
+fn tunnel_obstacle(policy: &Policy, input: &Input, is_upgraded: bool) -> Option<Obstacle> {
     let connect = super::explain(policy, &input.connect());
     if !connect.decision.allow {
         return Some(Obstacle::deny(Reason::from(connect.decision.reason), connect.hint));
     }
 
     let is_https = |target: &EgressTarget| matches!(target, EgressTarget::External { tls: UpstreamTls::Originate, .. });
-    if targets(policy, input).any(is_https) && !intercepts(policy, input) {
+    if targets(policy, input).any(is_https) && !intercepts(policy, input) && !is_upgraded {
         return Some(Obstacle::deny(Reason::NeedsOpaqueGrant, tls_hint(policy.data(), input)));
     }
 
@@ -127,7 +131,7 @@ fn tls_obstacle(policy: &Policy, input: &Input, record: &NetworkRecord) -> Optio
 
     let is_opaque = opaque.decision.allow;
     if intercepts(policy, input) {
-        return if was_refused && !is_opaque { tunnel_obstacle(policy, input) } else { None };
+        return if was_refused && !is_opaque { tunnel_obstacle(policy, input, false) } else { None };
     }
 
     if is_http_port(policy, input) {
@@ -164,6 +168,7 @@ fn recorded_obstacle(policy: &Policy, input: &Input, decision: &Decision, record
 
     let has_failed = matches!(record.verdict.known(), Some(Verdict::Deny | Verdict::Error));
     match (reason.known(), record.detail_code(), record.dest_ip()) {
+        (Some(Reason::TlsRequired), ..) => tls_required_hint(policy.data(), input, decision).and_then(deny),
         _ if !has_failed || reason.as_str().parse::<DecisionReason>().is_ok() => None,
         (Some(Reason::NoPolicy | Reason::PolicyRevoked | Reason::AppTlsToWorkload), ..) => None,
         (Some(Reason::AddressForbidden), Some(DetailCode::FakeIp), _)

@@ -1,12 +1,14 @@
 //! Hints that depend on the other rules for the same destination.
 
+use nova_audit::Phase;
+
 use crate::condition::RuleEntry;
-use crate::data::{EgressTarget, NodeData, UpstreamTls};
+use crate::data::{AUDIT_RULE, EgressTarget, NodeData, UpstreamTls};
 use crate::decision::{Decision, DecisionReason};
 use crate::engine::Policy;
 use crate::input::{Input, McpMessage};
 use crate::reference;
-use crate::transport::TunnelRules;
+use crate::transport::{self, HTTP_PORT, HTTPS_PORT, PlaintextHandling, TunnelRules};
 
 /// Advice for an app whose TLS is refused because all rules of the pair inspect requests.
 const TLS_HINT: &str = "if the app calls https://, set `tls: intercept` on the rules for this pair, which \
@@ -43,6 +45,51 @@ pub(super) fn tls_hint(data: &NodeData, input: &Input) -> String {
 
 fn plaintext_hint(rule: &RuleEntry) -> String {
     format!("rule {} adds TLS with a client certificate, so the app must send plaintext", rule.id)
+}
+
+/// Names a rule for the destination that adds TLS and is not in force.
+pub(super) fn inactive_rule_hint(data: &NodeData, input: &Input) -> Option<String> {
+    let port = input.dest_port().filter(|_| !input.is_udp())?;
+    let rule = data.inactive_tls_rules(input.subject(), input.host()?).find(|rule| rule.port == port)?;
+
+    Some(format!(
+        "rule {} adds TLS for this host but is not in force: check its credential, its CA and its approval",
+        rule.id
+    ))
+}
+
+/// Says why the rules for port 80 do not apply, if there are any and the calls for them come to the port of `input`.
+pub(super) fn upgrade_hint(data: &NodeData, input: &Input) -> Option<String> {
+    let host = input.host().filter(|_| input.dest_port() == Some(HTTPS_PORT) && !input.is_udp())?;
+    let plain = Input::egress_connect(input.subject(), host, HTTP_PORT);
+    let hidden = *reference::candidates(data, &plain).first()?;
+
+    let is_upgraded = transport::choose_port(data, input.subject(), host, HTTP_PORT, |_| None) == HTTPS_PORT;
+    is_upgraded.then(|| {
+        format!("a rule adds TLS for this host, so calls to port 80 go to port 443, and not to rule {}", hidden.id)
+    })
+}
+
+/// Returns advice for a call that `decision` allows only inside the app's own TLS.
+pub(crate) fn tls_required_hint(data: &NodeData, input: &Input, decision: &Decision) -> Option<String> {
+    let target = transport::dial_target(data, input, decision)?;
+    let rule = match &*decision.rule_id {
+        AUDIT_RULE => "audit mode".to_owned(),
+        id => format!("rule {id}"),
+    };
+
+    match transport::plaintext_handling(data, input, &target) {
+        PlaintextHandling::Forward | PlaintextHandling::WouldDeny => None,
+        PlaintextHandling::AddTls if input.phase() == Phase::Request => None,
+        PlaintextHandling::AddTls => Some(format!(
+            "{rule} carries only the app's own TLS, because another rule adds TLS for this host and port; to send \
+             plaintext as it is, allow it in a rule with `tls: none`"
+        )),
+        PlaintextHandling::Deny => Some(format!(
+            "{rule} carries only the app's own TLS; for SSH, a database or plain HTTP, name the host in a rule, or \
+             set `tls: none`"
+        )),
+    }
 }
 
 /// Returns advice for a request that the tool rules of its destination deny.

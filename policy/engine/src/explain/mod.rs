@@ -7,6 +7,7 @@ mod lookups;
 use std::fmt;
 
 use nova_audit::{Direction, Phase};
+use nova_model::host::{Host, HostKind};
 use serde::Serialize;
 
 pub use self::forecast::{Forecast, ForecastVerdict, forecast};
@@ -18,6 +19,7 @@ use crate::decision::{Decision, DecisionReason};
 use crate::engine::Policy;
 use crate::input::Input;
 use crate::path::{Ambiguity, INVALID_PATH};
+use crate::transport::{HTTP_PORT, HTTPS_PORT};
 use crate::{reference, suggest};
 
 /// Maximum number of rules in an explanation.
@@ -72,9 +74,20 @@ pub fn explain(policy: &Policy, input: &Input) -> Explanation {
     rules.truncate(MAX_RULES);
 
     let hint = rego_hint(data, input, &decision).unwrap_or_else(|| {
-        let remedy = (!decision.allow)
-            .then(|| disabled_rule_hint(&rules).unwrap_or_else(|| denial_hint(data, input, &decision)));
-        let hints: Vec<_> = remedy.into_iter().chain(hints::caveats(policy, input, &candidates, &decision)).collect();
+        let mut hints = Vec::from_iter(hints::inactive_rule_hint(data, input));
+        if !decision.allow {
+            hints.push(denial_hint(data, input, &decision));
+            hints.extend(hints::upgrade_hint(data, input));
+        }
+
+        // The connect phase selects no rule. On port 443, it goes without saying that a tunnel carries TLS.
+        if input.phase() == Phase::Connect && input.dest_port().is_some_and(|port| port != HTTPS_PORT) {
+            let tunnel = input.opaque();
+            hints.extend(hints::tls_required_hint(data, &tunnel, &reference::decide(data, &tunnel)));
+        } else {
+            hints.extend(hints::tls_required_hint(data, input, &decision));
+        }
+        hints.extend(hints::caveats(policy, input, &candidates, &decision));
         hints.join("; ")
     });
 
@@ -147,7 +160,6 @@ fn evaluate_rule(lookups: &RuleLookups<'_>, input: &Input) -> RuleEvaluation {
         checks.extend(condition::checks(ConditionScope::Request, rule, input));
     }
 
-    checks.extend(condition::checks(ConditionScope::Grant, rule, input));
     let matches = checks.iter().all(|check| check.ok);
     RuleEvaluation { rule: rule.id.clone(), candidate, matches, audit: rule.audit, tests: checks, rank: rule.rank }
 }
@@ -171,13 +183,8 @@ fn rego_hint(data: &NodeData, input: &Input, decision: &Decision) -> Option<Stri
     Some(format!("{verdict} by the bundle's Rego; the rules alone would {other} it ({})", by_rules.reason.as_str()))
 }
 
-/// Returns a hint if a rule fails only because it is disabled, which is checked last.
-fn disabled_rule_hint(rules: &[RuleEvaluation]) -> Option<String> {
-    rules.iter().filter(|rule| rule.candidate).find_map(|rule| {
-        let failed = rule.tests.iter().find(|check| !check.ok)?;
-        let id = &rule.rule;
-        (failed.test == "enabled").then(|| format!("rule {id} is invalid and grants nothing: see `nova-policy lint`"))
-    })
+fn is_public_name(host: &Host) -> bool {
+    host.kind() == HostKind::Public && host.address().is_none()
 }
 
 fn format_destination(input: &Input) -> String {
@@ -208,7 +215,10 @@ fn denial_hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
             let suggestion = suggest::host(host, data).map(|suggestion| {
                 format!("no rule in this bundle targets {host}: did you mean {suggestion}? Otherwise: ")
             });
-            let remedy = format!("no rule from workload {workload} to {}: add one", format_destination(input));
+            let mut remedy = format!("no rule from workload {workload} to {}: add one", format_destination(input));
+            if input.dest_port() == Some(HTTP_PORT) && !input.is_udp() && input.host().is_some_and(is_public_name) {
+                remedy += "; one for port 443 with an http block serves this call over TLS";
+            }
             suggestion.unwrap_or_default() + &remedy
         }
         (Reason::NoGrant, Direction::Ingress) => {

@@ -357,6 +357,11 @@ impl Input {
         })
     }
 
+    /// Replaces the destination port, if there is one.
+    pub(crate) fn with_dest_port(self, port: u16) -> Self {
+        self.modify(|fields| fields.dest_port = fields.dest_port.and(Some(port)))
+    }
+
     /// Replaces the source address. Has no effect on egress inputs.
     pub(crate) fn with_source(self, address: IpAddr) -> Self {
         let text = address.to_canonical().to_string().into();

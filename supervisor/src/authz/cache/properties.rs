@@ -27,7 +27,6 @@ fn rule_options() -> Vec<Value> {
         json!({"l4": true}),
         json!({"audit": true}),
         json!({"credential": "key"}),
-        json!({"disabled": true}),
         json!({"upgrade": {"websocket": true}}),
         json!({"refuses": {"get_body": true}}),
         json!({"encoded_slash": true, "encoded_percent": true, "empty_segments": true}),

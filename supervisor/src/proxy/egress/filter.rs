@@ -2,8 +2,8 @@
 
 use http::Method;
 use nova_audit::{DetailCode, Reason};
-use nova_engine::data::{AppCredentials, CredentialForm, EgressTarget, NodeData};
-use nova_engine::input::{FilteredContent, Input};
+use nova_engine::data::{AppCredentials, CredentialForm, EgressTarget};
+use nova_engine::input::FilteredContent;
 
 use crate::audit::Record;
 use crate::authz::Permit;
@@ -23,12 +23,7 @@ pub(super) enum Refusal {
 }
 
 /// Checks a request against the filters of the rule that has granted `permit`.
-pub(super) fn check(
-    data: &NodeData,
-    permit: &Permit,
-    head: &impl RequestParts,
-    body: &InboundBody,
-) -> Result<(), Refusal> {
+pub(super) fn check(permit: &Permit, head: &impl RequestParts, body: &InboundBody) -> Result<(), Refusal> {
     if denies_get_body(permit) && matches!(*head.method(), Method::GET | Method::HEAD) && !body.is_end_stream() {
         return Err(Refusal::GetBody);
     }
@@ -37,7 +32,7 @@ pub(super) fn check(
         return Ok(());
     }
 
-    let declared = declared_forms(data, permit.input());
+    let declared = declared_forms(permit);
     match credential_filter(permit, &declared).find(&head.to_parts()) {
         Some(location) => Err(Refusal::AppCredential(location)),
         None => Ok(()),
@@ -50,8 +45,7 @@ pub(super) fn remove(permit: &Permit, head: &mut impl RequestParts, record: &mut
         return Ok(());
     }
 
-    let policy = permit.policy().ok_or(Reason::NoPolicy)?;
-    let declared = declared_forms(policy.data(), permit.input());
+    let declared = declared_forms(permit);
     let filter = credential_filter(permit, &declared);
 
     let has_credential = permit.app_credentials() == AppCredentials::Remove && filter.find(&head.to_parts()).is_some();
@@ -96,11 +90,8 @@ fn credential_filter<'a>(permit: &'a Permit, declared: &'a [&'a CredentialForm])
     CredentialFilter { declared, injected: permit.injected_form() }
 }
 
-/// Returns the forms of the destination's credentials that the caller's rules name. They show where that host reads a
-/// credential, even if the granting rule injects none.
-fn declared_forms<'a>(data: &'a NodeData, input: &Input) -> Vec<&'a CredentialForm> {
-    let Some(host) = input.dest_host() else { return Vec::new() };
-
-    let own = data.credentials_of(input.subject()).into_values();
-    own.filter(|entry| entry.hosts.iter().any(|listed| listed == host)).map(|entry| &entry.form).collect()
+/// Returns the forms of the granting rule's own credentials. They show where the host reads one.
+fn declared_forms(permit: &Permit) -> Vec<&CredentialForm> {
+    let stored = permit.credentials().iter().map(|granted| &granted.form);
+    stored.chain(permit.token().map(|token| &token.form)).collect()
 }

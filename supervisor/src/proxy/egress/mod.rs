@@ -433,7 +433,7 @@ async fn serve_dependency(guest: Rc<GuestConnection>, stream: Stream, target: &s
     };
 
     let stream = PrefixedStream::new(Bytes::new(), stream);
-    match tunnel::open_dependency(&guest, declared, &mut record).await {
+    match tunnel::open(&guest, &declared.host, declared.port, &mut record).await {
         Ok(opened) => http::run_tunnel(guest, opened, stream, record).await,
         Err(reason) => {
             guest.set_close_reason(reason);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nova_engine::input::Input;
-use nova_engine::transport::TunnelRules;
+use nova_engine::transport::choose_port;
 use nova_model::host::Host;
 
 use super::GuestConnection;
@@ -42,23 +42,17 @@ impl GuestConnection {
             || self.with_router(false, |router| router.is_same_service(route, host).then_some(())).is_some()
     }
 
-    /// Returns whether a rule adds TLS on port 443 of `host`, and is more specific than all rules for port 80.
+    /// Returns the port to which a call goes, however the app makes it. See [`choose_port`].
     ///
-    /// A captured `http://host/` then works as it does through the proxy. The app gains nothing, as it could dial 443.
-    pub(super) fn upgrades_port_80(&self, host: &Host) -> bool {
-        let Some(policy) = self.egress.decider.current_policy() else { return false };
-        let rules_for = |port| {
-            let route = self.with_router(false, |router| router.route(host, port));
-            let (host, port) = authorized(route.as_ref(), host, port);
-            TunnelRules::new(policy.data(), &Input::egress_connect(self.subject.as_str(), host, port))
-        };
-        rules_for(443).upgrades(&rules_for(80))
-    }
+    /// The app gains nothing from an upgrade to port 443, since it could dial that port itself.
+    pub(super) fn choose_port(&self, host: &Host, dialed_port: u16) -> u16 {
+        let Some(policy) = self.egress.decider.current_policy() else { return dialed_port };
 
-    /// Returns whether the supervisor adds TLS under some rule for this destination.
-    pub(super) fn adds_tls(&self, host: &Host, port: u16) -> bool {
-        let input = Input::egress_connect(self.subject.as_str(), host, port);
-        self.egress.decider.current_policy().is_some_and(|policy| TunnelRules::new(policy.data(), &input).adds_tls())
+        let route = |port| {
+            let route = self.with_router(false, |router| router.route(host, port))?;
+            Some((route.host, route.port))
+        };
+        choose_port(policy.data(), &self.subject, host, dialed_port, route)
     }
 
     pub(super) fn is_in_audit_mode(&self) -> bool {

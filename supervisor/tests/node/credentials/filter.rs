@@ -6,7 +6,7 @@ use nova_testkit::http::h2::H2Conn;
 use nova_testkit::{Node, NodeOptions, POD_B, POD_X, assert_fields, header};
 use serde_json::json;
 
-use super::support::{BEARER, CREDENTIALS, get, plan, post, rules, upstream};
+use super::support::{BEARER, CREDENTIALS, address, get, plan, post, rules, upstream};
 
 const PLACEHOLDER: &str = "nova_credential_filled";
 
@@ -171,11 +171,15 @@ fn failed_filter_leaves_request_to_others() {
 }
 
 #[test]
-fn checks_declared_header_without_credential() {
-    let keys = "to: {external: filled.test, port: 9444}, http: {}, tls: none, app_credentials: deny";
-    let node = start(&format!("- {{id: plain, tenant: t, from: {{workload: x}}, {keys}}}\n"));
+fn checks_only_own_declared_header() {
+    let keys = "to: {external: filled.test, port: 9444, addresses: [NET.0/24]}, http: {}, tls: none";
+    let node = start(&format!("- {{id: plain, tenant: t, from: {{workload: x}}, {keys}, app_credentials: deny}}\n"));
+    let _server = nova_testkit::Upstream::http(&address(&node, "filled").replace(":9443", ":9444"));
 
-    assert_denied(&node, &get("filled.test", "/x", "X-Account: evil\r\n").replace("9443", "9444"));
+    let with_header = |header| get("filled.test", "/v1/x", &format!("{header}: evil\r\n"));
+    assert_denied(&node, &with_header("X-Account"));
+    assert_denied(&node, &with_header("X-Api-Key").replace("9443", "9444"));
+    assert_eq!(node.send_egress(with_header("X-Account").replace("9443", "9444")).status, 200);
 }
 
 #[test]

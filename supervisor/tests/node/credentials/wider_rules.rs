@@ -31,15 +31,17 @@ fn start_with_roots(options: NodeOptions) -> Node {
 }
 
 /// Calls `http://HOST` for a path with the credential and one without, both captured and through the proxy.
-fn call_without_port(node: &Node) {
+fn call_without_port(node: &Node) -> Vec<u16> {
     let mut captured = node.connect_proxy(POD_X);
     assert_eq!(socks_connect(&mut captured, &[0], HOST, 80).unwrap(), 0);
 
+    let mut statuses = Vec::new();
     for (mut link, origin) in [(captured, ""), (node.connect_proxy(POD_X), "http://bearer.test")] {
         for path in ["/v1/x", "/other"] {
-            assert_eq!(link.round_trip(format!("GET {origin}{path} HTTP/1.1\r\nHost: {HOST}\r\n\r\n")).status, 200);
+            statuses.push(link.round_trip(format!("GET {origin}{path} HTTP/1.1\r\nHost: {HOST}\r\n\r\n")).status);
         }
     }
+    statuses
 }
 
 #[test]
@@ -81,7 +83,7 @@ fn injects_into_plain_tunnel() {
 
 #[test]
 fn passes_other_protocols() {
-    let node = Node::start_with(options(9443, json!({})));
+    let node = Node::start_with(options(9443, json!({})).edit_rule("any", json!({"tls": "none"})));
     let _server = start_echo(&address(&node, "bearer"));
 
     for opening in [client_hello(HOST), b"SSH-2.0-OpenSSH_9.2\r\n".to_vec()] {
@@ -96,15 +98,14 @@ fn passes_other_protocols() {
 
 #[test]
 #[ignore = "needs root (ports 80 and 443)"]
-fn upgrades_only_matching_requests() {
+fn unmatched_request_avoids_port_80() {
     let node = Node::start_with(options(80, json!({"to": {"port": 443}})));
     let plain = Upstream::http(&node.addr(81, 80));
     let secure = Upstream::https(&node.addr(81, 443), &node.web_cert(HOST));
 
-    call_without_port(&node);
+    assert_eq!(call_without_port(&node), [200, 403, 200, 403]);
     assert_eq!(secure.received().concat().matches(BEARER).count(), 2);
-    assert_eq!(plain.received().concat().matches("GET /other").count(), 2);
-    assert!(!plain.received().concat().contains(BEARER));
+    assert_eq!(plain.accepted(), 0);
 }
 
 #[test]
@@ -161,7 +162,7 @@ fn upgrade_survives_passthrough_rule() {
         let node = start_with_roots(options);
         let server = Upstream::https(&node.addr(81, 443), &issue_cert(&node.ca, "spiffe://web/api", HOST));
 
-        call_without_port(&node);
+        assert_eq!(call_without_port(&node), [200; 4]);
         assert_eq!(server.received().len(), 4);
     }
 }
@@ -178,10 +179,10 @@ fn upgrade_stays_within_ceiling() {
     let settings = json!({"t": {"ceilings": [{"name": "c", "deny": [{"to": {"external": HOST}, "ports": [443]}]}]}});
     node.publish_modified(&rules, |data| data.tenants = serde_json::from_value(settings.clone()).unwrap());
 
-    call_without_port(&node);
-    assert_eq!(secure.accepted(), 0);
-    assert_eq!(plain.received().len(), 4);
-    assert!(!plain.received().concat().contains(BEARER));
+    let denied = node.send_egress(format!("GET http://{HOST}/v1/x HTTP/1.1\r\nHost: {HOST}\r\n\r\n"));
+    assert_eq!(node.egress_record(&denied)["reason"], "ceiling");
+    assert_ne!(socks_connect(&mut node.connect_proxy(POD_X), &[0], HOST, 80).unwrap(), 0);
+    assert_eq!((secure.accepted(), plain.accepted()), (0, 0));
 }
 
 #[test]

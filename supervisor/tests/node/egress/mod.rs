@@ -15,6 +15,7 @@ pub(crate) mod modes;
 mod parent_proxies;
 pub(crate) mod paths;
 mod pings;
+mod plaintext;
 mod request_targets;
 mod sockets;
 mod socks;

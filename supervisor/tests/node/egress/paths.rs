@@ -356,10 +356,10 @@ fn originates_tls_on_default_port_443() {
     });
     assert!(record["upgraded"] == true && record["dest_port"] == 443, "{record}");
 
-    // An explicit port is never rewritten.
+    // Naming port 80 changes nothing, and the server does not see it.
     let response = node.send_egress(get("http://up.test:80/a", "up.test:80"));
-    assert_eq!(response.status, 403, "{response:?}");
-    assert_eq!(upstream.accepted(), 1);
+    assert_eq!(response.status, 200, "{response:?}");
+    assert!(!upstream.received().concat().contains(":80"), "{:?}", upstream.received());
 
     // The relay captures the same call as a connection to port 80.
     let mut link = node.connect_proxy(POD_X);

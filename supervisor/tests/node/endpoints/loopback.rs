@@ -21,7 +21,7 @@ const RULES: &str = "
 rules:
   - {id: x-to-a, tenant: t, from: {workload: x}, to: {workload: service-a, port: https}, http: {methods: [GET], paths: ['/**']}}
   - {id: x-to-v4, tenant: t, from: {workload: x}, to: {cidr: 10.0.0.0/8, port: 8443}}
-  - {id: x-to-name, tenant: t, from: {workload: x}, to: {external: '*.example.test', port: 8443, addresses: [10.0.0.0/8, 'fd00::/64']}}
+  - {id: x-to-name, tenant: t, from: {workload: x}, to: {external: '*.example.test', port: 8443, addresses: [10.0.0.0/8, 'fd00::/64']}, tls: none}
   - {id: x-pings, tenant: t, from: {workload: x}, to: {cidr: 10.1.0.0/24, protocol: icmp}, icmp: {types: [echo], rate_per_s: 5}}
   - {id: raw-v4, tenant: t, from: {cidr: 0.0.0.0/0}, to: {workload: service-a, port: raw}}
   - {id: raw-v6, tenant: t, from: {cidr: '::/0'}, to: {workload: service-a, port: raw}}

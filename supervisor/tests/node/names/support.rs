@@ -16,10 +16,12 @@ pub(crate) const WILDCARD_RULES: &str = "
     tenant: t
     from: {workload: x}
     to: {external: '*.dns.test', port: 8080, addresses: [NET.0/24]}
+    tls: none
   - id: b-to-wildcard
     tenant: t
     from: {workload: b}
     to: {external: '*.dns.test', port: 8080, addresses: [NET.0/24]}
+    tls: none
 ";
 
 /// Returns options with a resolver timeout long enough that lookups never time out on a loaded machine.

@@ -185,7 +185,7 @@ fn caller_receives_callees_denial() {
 
 #[test]
 fn leaves_other_bodies_to_wider_rule() {
-    let any_host = json!({"to": {"external": "*", "addresses": null}, "http": null, "tls": null});
+    let any_host = json!({"to": {"external": "*", "addresses": null}, "http": null, "tls": "none"});
     let limits = json!({"max_buffered_body_bytes": 1024});
     let node = Node::start_with(options().edit_rule("x-to-plain", any_host).with_limits("x", limits));
     let upstream = node.plain_upstream();

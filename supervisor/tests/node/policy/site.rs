@@ -4,6 +4,8 @@ use std::io::Read;
 
 use nova_testkit::{Node, POD_X, RULES, Upstream};
 
+use crate::intercept::support as intercept;
+
 fn publish(node: &Node, rules: &str) {
     let module = format!("package nova.site\n{rules}\n");
     node.publish_modified(RULES, |data| data.set_site_modules([("s.rego".to_owned(), module.clone())].into()));
@@ -44,4 +46,26 @@ fn site_module_closes_open_stream() {
     publish(&node, r#"deny contains "no databases" if input.dest_port == 5432"#);
     tunnel.wait_closed();
     node.expect_record(&[("kind", "close"), ("close", "policy_revoked")]);
+}
+
+#[test]
+fn opaque_denial_keeps_interception() {
+    let (node, _upstream) = intercept::start(intercept::options());
+    let config = intercept::client_config(&intercept::fetch_trust_bundle(&node, POD_X).unwrap());
+
+    let module = "package nova.site\ndeny contains \"no opaque bytes\" if input.phase == \"opaque\"\n";
+    let any_host = "  - {id: any, tenant: t, from: {workload: x}, to: {external: '*', port: 9443}}\n";
+
+    for (other_rule, is_audited) in [(any_host, false), ("", true)] {
+        node.publish_modified(&format!("{}{other_rule}", intercept::RULES), |data| {
+            data.set_site_modules([("s.rego".to_owned(), module.to_owned())].into());
+            data.tenants.entry("t".to_owned()).or_default().audit = is_audited;
+        });
+
+        let mut tls = intercept::connect_tls(&node, &config, intercept::INTERCEPTED_HOST).unwrap();
+        assert_eq!(intercept::send_request(&mut tls, "GET", "/v1/x", intercept::INTERCEPTED_HOST).status, 200);
+
+        let denied = node.send_egress("CONNECT opaque.test:9443 HTTP/1.1\r\nHost: opaque.test\r\n\r\n");
+        assert_eq!(denied.status, 403);
+    }
 }

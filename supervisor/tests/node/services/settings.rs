@@ -11,7 +11,7 @@ use super::{Fixture, get, service};
 use crate::names::support::start_echo;
 
 const ECHO: &str = "{id: echo, tenant: t, from: {workload: x}, to: {external: tcp.test, port: 5432}}";
-const PUBLIC: &str = "{id: public, tenant: t, from: {workload: x}, to: {external: '*', port: 5432}}";
+const PUBLIC: &str = "{id: public, tenant: t, from: {workload: x}, to: {external: '*', port: 5432}, tls: none}";
 
 /// Replaces the rules and the settings of the tenant `t`.
 fn publish(node: &Node, rules: &str, settings: &Value) {

@@ -108,8 +108,9 @@ impl NamespaceGate {
             );
         }
 
-        for warning in review::ineffective_limits(&review.rules.rules).iter().map(review::IneffectiveLimit::diagnostic)
-        {
+        let limits = review::ineffective_limits(&review.rules.rules);
+        let plaintext = review::plaintext_warnings(&review.rules.rules, &BTreeMap::new());
+        for warning in limits.iter().map(review::IneffectiveLimit::diagnostic).chain(plaintext) {
             policies.entry(warning.file.clone()).or_default().warnings.push(describe(&warning));
         }
         for rule in &review.rules.rules {
@@ -142,7 +143,8 @@ impl NamespaceGate {
         }
 
         // The second pass accepts unknown references, because an unreadable file might declare them.
-        proposal.rules.rules.retain(|rule| !failed.contains(&rule.object_id()));
+        let unresolved = proposal.rules.rules.extract_if(.., |rule| failed.contains(&rule.object_id()));
+        proposal.rules.inactive.extend(unresolved.filter(|rule| rule.adds_tls()));
         proposal.objects.retain(|id, _| !failed.contains(id));
         proposal.invalid.retain(|id, _| !matches!(id, ObjectId::Rule { .. }));
 

@@ -142,8 +142,12 @@ impl NamespaceState {
             definitions.push(("externalCAs".to_owned(), settings.external_cas.clone()));
             let servers = credentials.required_servers(&self.name);
             let expand = |rule| {
-                servers.check(&rule)?;
-                service::expand(rule, &self.name, workloads)
+                // The review withholds such a rule. Omitting it here would count as its removal.
+                let mismatch = servers.check(&rule).err();
+
+                let mut expansion = service::expand(rule, &self.name, workloads)?;
+                expansion.warning = mismatch.or(expansion.warning);
+                Ok(expansion)
             };
             reuse(last, Sources::new(&policies, definitions, servers.clone(), &expand))
         });
@@ -199,8 +203,12 @@ impl NamespaceState {
         let inputs = peers().map(input).chain([input(pods), input(&self.reviewed.value)]).collect();
         self.compiled.update(inputs, |last| {
             let resolved = rules.rules.iter().flat_map(|rule| Selector(workloads).resolve_ports(rule)).map(Arc::new);
-            let rules =
-                RuleSet { rules: resolved.collect(), credentials: rules.credentials.clone(), ..RuleSet::default() };
+            let rules = RuleSet {
+                rules: resolved.collect(),
+                inactive: rules.inactive.clone(),
+                credentials: rules.credentials.clone(),
+                ..RuleSet::default()
+            };
 
             let own = pods.members.iter().map(Member::row);
             let rows = own.chain(peers().flat_map(|variants| variants.iter()).map(|variant| variant.row.clone()));

@@ -175,16 +175,16 @@ fn secret_is_injected_and_never_exported() {
     let request = host.requests().pop().unwrap();
     assert_eq!(request["headers"]["x-api-key"], VALUE);
     assert_eq!(request["headers"]["authorization"], "Basic czNjcjN0LXZhbHVlOg==");
-    for url in ["https://registry.npmjs.org", "http://api.example.com"] {
-        let id = denied(&host, &format!("--oauth2-bearer {placeholder} {url}"));
-        assert_eq!(verdict_now(&host, &id), "deny");
-    }
+    assert!(curl(&host, &format!("--oauth2-bearer {placeholder} http://api.example.com")));
+    assert_eq!(host.requests().pop().unwrap()["port"], 443);
+    let id = denied(&host, &format!("--oauth2-bearer {placeholder} https://registry.npmjs.org"));
+    assert_eq!(verdict_now(&host, &id), "deny");
     denied(&host, &format!("https://api.example.com/v1?key={placeholder}"));
     for url in ["https://api.example.com", "http://api.example.com"] {
         let id = denied(&host, &format!("--oauth2-bearer other {url}"));
         assert!(host.nova(&format!("why {id}")).contains("app_credentials=allow"));
     }
-    assert_eq!(host.requests().len(), 1);
+    assert_eq!(host.requests().len(), 2);
     assert!(curl(&host, "https://registry.npmjs.org/@types%2fnode"));
 
     let mut lint = Command::new(workspace_binary("nova-policy"));

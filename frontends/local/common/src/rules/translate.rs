@@ -81,6 +81,14 @@ pub fn grant_rule(grant: &Grant) -> RuleSpec {
         rule.sni = Some(Sni::Optional);
     }
 
+    // `HOST:PORT` is for any protocol, whereas `https://HOST:PORT` is for TLS.
+    if grant.scheme == Scheme::Tcp
+        && !grant.is_inspected()
+        && matches!(&grant.to, Destination::Host(name) if name.starts_with('*'))
+    {
+        rule.tls = Some(TlsMode::None);
+    }
+
     rule
 }
 

@@ -4,10 +4,10 @@
 
 use std::sync::LazyLock;
 
-use nova_engine::data::{AppCredentials, EgressTarget, NodeData, UpstreamTls};
+use nova_engine::data::{AppCredentials, EgressTarget, NodeData};
 use nova_engine::input::{FilteredContent, Input, McpMessage, Peer};
 use nova_engine::reference;
-use nova_engine::transport::{TunnelRules, dial_target};
+use nova_engine::transport::{TunnelRules, dial_target, plaintext_handling};
 use nova_proto::ids::SpiffeId;
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -112,6 +112,8 @@ impl RandomRule {
         }
         if self.to.starts_with(API) && self.requests.is_empty() && !self.credential.is_empty() {
             keys.push(CERTIFICATE);
+        } else if self.to.contains("external") && self.requests.is_empty() && self.tls == "tls: none" {
+            keys.push(self.tls);
         }
         if self.to.contains("spiffe_id") {
             keys.retain(|key| *key != "tls: none");
@@ -167,6 +169,10 @@ endpoints:
     fn data(&self) -> NodeData {
         let spec = self.spec();
         Compiled::new(&spec.proposal().rules, &spec.table()).node_data("n")
+    }
+
+    fn with_only(&self, rule: &RandomRule) -> Self {
+        Self { rules: vec![rule.clone()], ..*self }
     }
 }
 
@@ -254,12 +260,36 @@ fn forwards_custom_key(data: &NodeData, call: &Input) -> bool {
     if access(data, &call.opaque()).is_some() {
         return true;
     }
-    if !data.credentials_of(call.subject()).contains_key("stripe-live") {
-        return access(data, call).is_some();
+
+    let Some(plain) = access(data, call) else { return false };
+    let filter = plain.target.as_ref().map_or(AppCredentials::Allow, EgressTarget::app_credentials);
+    if plain.credential != "stripe-live" || filter.is_allow() {
+        return true;
     }
 
     let recognized = access(data, &call.clone().carrying(FilteredContent::AppCredential));
     recognized.and_then(|access| access.target).is_some_and(|target| target.app_credentials().is_allow())
+}
+
+/// Returns whether `call` is allowed, and leaves as it is if the app sends it in plaintext.
+fn forwards_plaintext(data: &NodeData, call: &Input) -> bool {
+    let Some(target) = access(data, call).and_then(|access| access.target) else { return false };
+    let has_tls = call.carries().any(|content| content == FilteredContent::AppTls);
+
+    !has_tls && !target.originates_tls() && plaintext_handling(data, call, &target).forwards()
+}
+
+/// Returns the way in which `new`, the outcome of `call` under the published rules, is more than `approved` gives it.
+fn widening_of(approved: &NodeData, call: &Input, new: &Access) -> Option<&'static str> {
+    let had_any_bytes = access(approved, &call.opaque()).is_some_and(|tunnel| !tunnel.would_deny);
+
+    // Without its certificate, a TCP rule wraps the app's TLS in its own, like any other bytes.
+    let is_wrapped = new.target.as_ref().is_some_and(EgressTarget::originates_tls);
+    if had_any_bytes && is_wrapped && call.carries().eq([FilteredContent::AppTls]) {
+        return None;
+    }
+
+    widening(access(approved, call).as_ref(), new, had_any_bytes)
 }
 
 /// Returns the way in which `new` gives a call more than `old` did. `had_any_bytes` is whether the caller had a
@@ -272,9 +302,8 @@ fn widening(old: Option<&Access>, new: &Access, had_any_bytes: bool) -> Option<&
         return Some("a credential");
     }
 
-    let External { addresses, via, tls, app_credentials, .. } = new.target.as_ref()? else { return None };
-    let External { addresses: old_addresses, via: old_via, tls: old_tls, app_credentials: old_filter, .. } =
-        old.target.as_ref()?
+    let External { addresses, via, app_credentials, .. } = new.target.as_ref()? else { return None };
+    let External { addresses: old_addresses, via: old_via, app_credentials: old_filter, .. } = old.target.as_ref()?
     else {
         return Some("another destination");
     };
@@ -294,8 +323,6 @@ fn widening(old: Option<&Access>, new: &Access, had_any_bytes: bool) -> Option<&
         None
     } else if new_target.spiffe_id() != old_target.spiffe_id() {
         Some("another server")
-    } else if *tls == UpstreamTls::None && *old_tls == UpstreamTls::Originate {
-        Some("plaintext")
     } else {
         (app_credentials.is_allow() && *old_filter == AppCredentials::Remove).then_some("the app's credentials")
     }
@@ -304,14 +331,10 @@ fn widening(old: Option<&Access>, new: &Access, had_any_bytes: bool) -> Option<&
 proptest! {
     #[test]
     fn rule_only_adds_access(mut policy in random_policy(), chosen in any::<Index>()) {
-        for rule in &mut policy.rules {
-            rule.audit = false;
-        }
-
         let with = policy.data();
         let rule = policy.rules.remove(chosen.index(policy.rules.len()));
         let without = policy.data();
-        let alone = RandomPolicy { rules: vec![rule], ..policy }.data();
+        let alone = policy.with_only(&rule).data();
 
         for call in CALLS.iter() {
             let combined = access(&with, call);
@@ -333,14 +356,10 @@ proptest! {
 
     #[test]
     fn gate_holds_every_widening(
-        mut live in random_policy(),
+        live in random_policy(),
         other in random_policy(),
         edits in vec((0..6usize, any::<Index>(), 0..7usize), 1..4),
     ) {
-        // A callee cannot tell the pods of a workload apart, so one pod's rule can end another's `audit`. Relabelling
-        // undoes that without approval, and the gate does not protect it.
-        live.labels[1] = live.labels[0];
-
         let mut next = live.clone();
         for (step, (kind, position, key)) in edits.into_iter().enumerate() {
             let index = position.index(next.rules.len());
@@ -358,19 +377,23 @@ proptest! {
         let table = Table { tenants: review.tenants, ..next.spec().table() };
         let published = Compiled::new(&review.rules, &table).node_data("n");
 
+        // An approved rule may serve any call that it matches.
         let approved = live.data();
+        let each_alone: Vec<_> = live.rules.iter().map(|rule| live.with_only(rule).data()).collect();
+        let without_tls = live.rules.iter().zip(&each_alone).filter(|(rule, _)| rule.text().contains("tls: none"));
+        let without_tls: Vec<_> = without_tls.map(|(_, data)| data).chain([&approved]).collect();
+
         for call in CALLS.iter() {
             let Some(new) = access(&published, call) else { continue };
-            let had_any_bytes = access(&approved, &call.opaque()).is_some_and(|tunnel| !tunnel.would_deny);
+            let widenings: Vec<_> = each_alone.iter().map(|data| widening_of(data, call, &new)).collect();
+            prop_assert!(widenings.contains(&None), "{call:?}: {widenings:?}");
 
-            // Without its certificate, a TCP rule wraps the app's TLS in its own, like any other bytes.
-            let is_wrapped = new.target.as_ref().is_some_and(EgressTarget::originates_tls);
-            if had_any_bytes && is_wrapped && call.carries().eq([FilteredContent::AppTls]) {
-                continue;
+            if forwards_custom_key(&published, call) {
+                prop_assert!(each_alone.iter().any(|data| forwards_custom_key(data, call)), "{call:?}");
             }
-
-            prop_assert_eq!(widening(access(&approved, call).as_ref(), &new, had_any_bytes), None, "{:?}", call);
-            prop_assert!(!forwards_custom_key(&published, call) || forwards_custom_key(&approved, call), "{call:?}");
+            if forwards_plaintext(&published, call) {
+                prop_assert!(without_tls.iter().any(|data| forwards_plaintext(data, call)), "{call:?}");
+            }
         }
     }
 

@@ -61,32 +61,6 @@ fn flags_lost_credential_on_renamed_audit_rule() {
 }
 
 #[test]
-fn flags_audit_pair_exposed_by_removed_rule() {
-    let exact = external_rule("www.example.org", "http: {methods: [GET], paths: [/a]}, audit: true");
-    let wildcard = external_rule("*.example.org", "http: {methods: [GET], paths: [/b]}");
-    let both = with_rule(&exact).with_rule(&wildcard);
-    let one = with_rule(&exact);
-    assert_eq!(kinds(&both, &one), ["audit_on"]);
-    assert_eq!(kinds(&one, &both), ["wildcard_host"]);
-
-    // The reverse case: the exact rule is enforced.
-    let exact = external_rule("www.example.org", "http: {methods: [GET], paths: [/a]}");
-    let wildcard = external_rule("*.example.org", "http: {methods: [GET], paths: [/b]}, audit: true");
-    let both = with_rule(&exact).with_rule(&wildcard);
-    let one = with_rule(&wildcard);
-    assert_eq!(kinds(&both, &one), ["audit_on"]);
-}
-
-#[test]
-fn flags_reordered_rules_despite_new_ids() {
-    let charge = external_rule("api.example.com", "http: {methods: [GET], paths: [/status]}, credential: stripe-live");
-    let base = edit("paths: [/status]}", "paths: [/status]}, credential: stripe-test");
-    let live = base.clone().with_rule(&charge);
-    let next = base.with_first_rule(&charge.replace("id: r-", "id: q-")).edit("id: x-out,", "id: outside,");
-    assert_eq!(kinds(&live, &next), ["credential_changed"]);
-}
-
-#[test]
 fn compares_credentials_of_overlapping_hosts() {
     let charge = external_rule("api.example.com", "http: {methods: [GET], paths: [/v1/x]}, credential: stripe-live");
     let wildcard = |paths: &str| external_rule("*.example.com", &format!("http: {{methods: [GET], paths: [{paths}]}}"));
@@ -160,35 +134,6 @@ fn flags_newly_accepted_encoded_slash() {
     assert!(kinds(&wide, &with_rule(&slash(wildcard("'/**'"))).with_rule(&slash(exact("/a%2Fb")))).is_empty());
     assert!(kinds(&all, &some).is_empty());
     assert!(kinds(&wide, &strict).is_empty());
-}
-
-#[test]
-fn flags_takeover_of_unchecked_targets() {
-    let rule = |id: &str, extra: &str| {
-        external_rule("api.example.com", &format!("http: {{methods: [GET]}}{extra}")).replace("id: r-", id)
-    };
-
-    // The first rule matches all paths, but its credential leaves ambiguous ones to the next.
-    let first = || unchanged().without_rule("x-out").with_rule(&rule("id: first-", ", credential: stripe-test"));
-    let [secure, plain] = [rule("id: secure-", ""), rule("id: plain-", ", tls: none")];
-    let before = first().with_rule(&secure).with_rule(&plain);
-    assert_eq!(kinds(&before, &first().with_rule(&plain).with_rule(&secure)), ["rule_order"]);
-}
-
-#[test]
-fn flags_credential_change_via_encoded_slash() {
-    let rule = |http: &str, extra: &str| {
-        external_rule("api.example.com", &format!("http: {{methods: [GET], paths: ['/s/*']{http}}}{extra}"))
-    };
-    let slash = ", encoded_slash: true";
-
-    let base = |first: &str, second: &str| {
-        let other = rule(first, ", credential: stripe-test").replace("id: r-", "id: first-");
-        unchanged().without_rule("x-out").with_rule(&other).with_rule(&rule(second, ", credential: stripe-live"))
-    };
-    // The first rule initially wins every path, then leaves those with an encoded slash to the other credential.
-    assert!(kinds(&base(slash, slash), &base("", slash)).contains(&"credential_changed".to_owned()));
-    assert!(kinds(&base("", slash), &base("", "")).is_empty());
 }
 
 #[test]

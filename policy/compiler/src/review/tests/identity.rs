@@ -126,7 +126,6 @@ fn tcp_certificate_beside_wildcard() {
 
     assert!(details(&without, &with).contains(&"sends credential mesh".to_owned()));
 
-    // The app would go on sending plaintext, which the wildcard forwards as it is.
-    let held = review(&mut with.approved(), &without).held;
-    assert!(matches!(&held[..], [only] if only.object.ends_with("any")), "{held:?}");
+    // The wildcard carries only TLS, so it stays in force for its other hosts.
+    assert_eq!(review(&mut with.approved(), &without).held, []);
 }

@@ -87,19 +87,16 @@ fn review_limit_holds_only_its_tenant() {
         format!("- {{id: {id}, tenant: {tenant}, {pair}, http: {{methods: [GET], paths: [/{id}]}}{extra}}}\n")
     };
 
-    let many = |tag: &str| (0..450).map(|index| rule("t", &format!("{tag}{index}"), "")).collect::<String>();
-    let key = format!("{KEY}rules: []");
+    let many = |tag: &str| (0..550).map(|index| rule("t", &format!("{tag}{index}"), "")).collect::<String>();
     let kept = rule("t", "kept", "");
-    let heir = rule("t", "heir", ", credential: k").replace("/heir", "/a0");
-    let mut gate = approved(&[("a", &(many("a") + &kept + &heir)), ("k", &key), ("v", &rule("v", "old", ""))]);
+    let mut gate = approved(&[("a", &(many("a") + &kept)), ("v", &rule("v", "old", ""))]);
     let renamed = rule("v", "new", "").replace("/new", "/old");
-    let result =
-        update(&mut gate, &[("a", &(many("b").replace("/b", "/a") + &kept + &heir)), ("k", &key), ("v", &renamed)]);
+    let result = update(&mut gate, &[("a", &(many("b").replace("/b", "/a") + &kept)), ("v", &renamed)]);
     assert_eq!(ids(&result), ["kept", "new"], "{:?}", result.held.last());
 
-    // Only the limit can hold these renames. The next step compares them, after their old forms were removed.
-    assert_eq!(result.held.len(), 451);
-    assert_eq!(kind_names(&result), ["credential_changed", "new_access"]);
+    // Only the limit can hold these renames.
+    assert_eq!(result.held.len(), 550);
+    assert_eq!(kind_names(&result), ["review_limit"]);
 
     let mut gate = approved(&[("a", &many("a").replace("[GET]", "[GET, HEAD]"))]);
     assert_eq!(kind_names(&update(&mut gate, &[("a", &many("a"))])), ["review_limit"]);

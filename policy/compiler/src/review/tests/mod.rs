@@ -13,6 +13,7 @@ mod custom_names;
 mod identity;
 mod isolation;
 mod objects;
+mod plaintext;
 mod ports;
 mod properties;
 mod risk_kinds;

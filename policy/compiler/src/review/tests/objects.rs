@@ -74,34 +74,25 @@ fn held_unrevocation_does_not_block_revocation() {
 }
 
 #[test]
-fn removal_publishes_and_suspends_successor() {
+fn approved_rule_serves_any_call_it_matches() {
     let proxied = CHARGE.replace("id: charge", "id: proxied").replace("443", "443, via: corp");
-    let mut gate = with_rule(&proxied).with_rule(CHARGE).approved();
-    let next = with_rule(CHARGE);
-    let result = review(&mut gate, &next);
-    assert_eq!(held_objects(&result), ["rule/t/charge"]);
-    assert!(in_force(&result, "proxied").is_none() && in_force(&result, "charge").is_none());
-    assert!(in_force(&approve(&mut gate, &next, ""), "charge").is_some());
+    let live = with_rule(&proxied).with_rule(CHARGE);
+
+    for next in [with_rule(CHARGE), with_rule(CHARGE).with_rule(&proxied)] {
+        let result = review(&mut live.approved(), &next);
+        assert_eq!(result.held, []);
+        assert_eq!(result.rules.rules, next.proposal().rules.rules);
+    }
 }
 
 #[test]
-fn removal_publishes_and_enforces_audit_rule() {
+fn removal_leaves_audit_rule_in_force() {
     let audit = "{id: audit, tenant: t, from: {labels: {app: q}}, to: {workload: far, port: https}, http: {paths: [/a]}, audit: true}";
     let mut gate = with_rule(audit).approved();
     let next = with_rule(audit).without_rule("x-to-far");
     let result = review(&mut gate, &next);
-    assert_eq!(held_objects(&result), ["rule/t/audit"]);
-    assert!(in_force(&result, "x-to-far").is_none() && !in_force(&result, "audit").unwrap().entry.audit);
-    assert!(in_force(&approve(&mut gate, &next, ""), "audit").unwrap().entry.audit);
-}
-
-#[test]
-fn held_reordering_keeps_both_rules() {
-    let proxied = CHARGE.replace("id: charge", "id: proxied").replace("443", "443, via: corp");
-    let mut gate = with_rule(&proxied).with_rule(CHARGE).approved();
-    let next = with_rule(CHARGE).with_rule(&proxied);
-    assert!(ids(&review(&mut gate, &next)).ends_with(&["proxied", "charge"]));
-    assert!(ids(&approve(&mut gate, &next, "")).ends_with(&["charge", "proxied"]));
+    assert_eq!(result.held, []);
+    assert!(in_force(&result, "x-to-far").is_none() && in_force(&result, "audit").unwrap().entry.audit);
 }
 
 #[test]

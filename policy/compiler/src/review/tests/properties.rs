@@ -173,8 +173,8 @@ fn new_risk(before: &NodeData, after: &NodeData, input: &Input) -> Option<&'stat
 proptest! {
     #[test]
     fn narrowing_publishes(rules in random_rules(1, 0.0), choices in vec(0..7usize, 8), rotation in 0..8usize) {
-        // Without an `http` block an external rule connects differently, which makes its order matter.
-        let rules: Vec<_> = rules.into_iter().filter(|rule| rule.http.is_some() || rule.to > 1).collect();
+        // A named passthrough rule is suspended when it loses a rule that adds TLS.
+        let rules: Vec<_> = rules.into_iter().filter(|rule| rule.http.is_some() || rule.to > 0).collect();
         let mut next: Vec<_> = rules.iter().zip(choices).filter_map(|(rule, choice)| rule.clone().narrowed(choice)).collect();
         let middle = rotation.min(next.len());
         next.rotate_left(middle);
@@ -226,13 +226,16 @@ proptest! {
         let live = spec(&rules, labels, "http");
         let next = spec(&next, labels, protocol);
         let mut gate = live.approved();
-        let approved = live.proposal().rules;
         let result = review(&mut gate, &next);
         prop_assert!(result.held.iter().all(|held| !held.risks.is_empty()), "{:?}", result.held);
-        let before = node_data(&approved, &live);
+
+        // An approved rule may serve any call that it matches.
+        let each_alone = rules.chunks(1).map(|rule| spec(rule, labels, "http"));
+        let each_alone: Vec<_> = each_alone.map(|spec| node_data(&spec.proposal().rules, &spec)).collect();
         let after = node_data(&result.rules, &next);
         for input in probes() {
-            prop_assert_eq!(new_risk(&before, &after, &input), None, "{:?}\n{}\n{}", input, live.rules, next.rules);
+            let risks: Vec<_> = each_alone.iter().map(|before| new_risk(before, &after, &input)).collect();
+            prop_assert!(risks.contains(&None), "{risks:?} {input:?}\n{}\n{}", live.rules, next.rules);
         }
     }
 }

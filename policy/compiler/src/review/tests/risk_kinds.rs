@@ -236,16 +236,6 @@ fn requests() -> Vec<Case> {
 fn audit_and_credentials() -> Vec<Case> {
     let audit = || edit(ORDERS, "paths: [/v1/orders]}, audit: true}");
     let with_credential = |name: &str| with_rule_options(&format!(", credential: {name}"));
-
-    // Both rules grant /status, but only one injects the credential.
-    let plain = || {
-        with_credential("stripe-test")
-            .with_rule(&x_to("api.example.com", &format!("{STATUS}, credential: stripe-live")))
-    };
-    let swapped = || {
-        with_credential("stripe-test")
-            .with_first_rule(&x_to("api.example.com", &format!("{STATUS}, credential: stripe-live")))
-    };
     vec![
         wider_case(
             RiskKind::NewExternalCredential,
@@ -261,8 +251,13 @@ fn audit_and_credentials() -> Vec<Case> {
             with_rule(&y_to("https", &format!("{STATUS}, audit: true"))),
             with_rule(&y_to("https", STATUS)),
         ),
-        wider_case(RiskKind::CredentialChanged, "one more path with the same credential", with_credential("stripe-test"), with_credential("stripe-live").edit("[/status]", "[/status, /b]"))
-            .with_live(with_credential("stripe-live")),
+        wider_case(
+            RiskKind::CredentialChanged,
+            "one more path with the same credential",
+            with_credential("stripe-test"),
+            with_credential("stripe-live").edit("[/status]", "[/status, /b]"),
+        )
+        .with_live(with_credential("stripe-live")),
         case(
             RiskKind::CredentialDefinition,
             "an unreferenced credential",
@@ -270,13 +265,6 @@ fn audit_and_credentials() -> Vec<Case> {
             with_credential("stripe-live").edit("test, tenant: t, form: bearer", "test, tenant: t, form: basic"),
         )
         .with_live(with_credential("stripe-live")),
-        case(
-            RiskKind::RuleOrder,
-            "reordered rules with the same effect",
-            swapped(),
-            plain().without_rule("x-to-far").with_rule("{id: x-to-far, tenant: t, from: {workload: x}, to: {workload: far, port: https}, http: {methods: [GET], paths: [/f]}}"),
-        )
-        .with_live(plain()),
     ]
 }
 

@@ -24,7 +24,7 @@ fn warnings(rules: &[&str]) -> Vec<String> {
 #[test]
 fn revocation_leaves_wider_rule_in_force() {
     let narrow = format!("{HOST}, {TOOLS}, tls: intercept, credential: stripe-live, app_credentials: deny");
-    for wider in [HOST, DOMAIN, ANY_HOST] {
+    for wider in [DOMAIN, ANY_HOST] {
         assert!(kinds(&with_rules(&[wider, &narrow]), &with_rules(&[wider])).is_empty(), "{wider}");
     }
 }
@@ -32,10 +32,12 @@ fn revocation_leaves_wider_rule_in_force() {
 #[test]
 fn wildcard_covers_no_settings() {
     let inspected = format!("{HOST}, http: {{paths: [/v1]}}");
-    assert!(kinds(&with_rules(&[DOMAIN]), &with_rules(&[DOMAIN, HOST])).is_empty());
+    let subdomain = DOMAIN.replace("*.", "*.api.");
+    assert!(kinds(&with_rules(&[DOMAIN]), &with_rules(&[DOMAIN, &subdomain])).is_empty());
 
     for (wider, narrow) in [
         (ANY_HOST.to_owned(), HOST.to_owned()),
+        (DOMAIN.to_owned(), HOST.to_owned()),
         (DOMAIN.to_owned(), inspected.clone()),
         (DOMAIN.to_owned(), format!("{inspected}, tls: none")),
         (DOMAIN.to_owned(), inspected.replace("443", "443, ca: partner-ca")),
@@ -82,6 +84,13 @@ fn reports_ineffective_limits() {
         let warning = warnings(&[&narrow, HOST, &format!("{all_paths}, credential: stripe-live")]).concat();
         assert!(warning.starts_with("r2 ") && warning.contains("does not even limit its credential"), "{warning}");
     }
+}
+
+#[test]
+fn reports_limit_beside_audit_rule() {
+    let narrow = format!("{HOST}, http: {{paths: [/v1]}}");
+    let auditing = format!("{HOST}, http: {{paths: [/v2]}}, audit: true");
+    assert!(warnings(&[&narrow, &auditing]).concat().starts_with("r1 allows calls that r0 excludes"));
 }
 
 #[test]

@@ -10,6 +10,8 @@
 //! cannot contain a name and may be forwarded, so other protocols never wait on this parser. Later bytes are withheld
 //! until the ClientHello is complete and its name has been checked.
 //!
+//! With [`SniTracker::require_tls`], only PostgreSQL's requests pass before a ClientHello has been checked.
+//!
 //! The ClientHello that follows a HelloRetryRequest (RFC 8446, section 4.1.4) is checked too: some servers use its
 //! name. Encrypted renegotiation in TLS 1.2 is not visible here.
 
@@ -29,6 +31,9 @@ const HELLO_RETRY_RANDOM: [u8; 32] = [
     0xcf, 0x21, 0xad, 0x74, 0xe5, 0x9a, 0x61, 0x11, 0xbe, 0x1d, 0x8c, 0x02, 0x1e, 0x65, 0xb8, 0x91, 0xc2, 0xa2, 0x11,
     0x16, 0x7a, 0xbb, 0x8c, 0x5e, 0x07, 0x9e, 0x09, 0xe2, 0xc8, 0xa8, 0x33, 0x9c,
 ];
+
+/// SSLRequest and GSSENCRequest, from "Message Formats" in PostgreSQL's protocol documentation.
+const POSTGRES_REQUESTS: [[u8; 8]; 2] = [[0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f], [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x30]];
 
 /// Bound on withheld bytes. It fits the largest accepted ClientHello in one-byte records.
 const MAX_PENDING: usize = 128 * 1024;
@@ -54,6 +59,8 @@ pub enum ExpectedTls<'a> {
 pub enum SniError {
     /// TLS under [`ExpectedTls::NoTls`].
     UnexpectedTls,
+    /// Anything but TLS, under [`SniTracker::require_tls`].
+    NotTls,
     /// The ClientHello names this other host.
     WrongName(String),
     NoName,
@@ -66,6 +73,7 @@ pub enum SniError {
 /// Inspects the start of a tunnel until the client can send no further ClientHello.
 pub struct SniTracker<'a> {
     expected: ExpectedTls<'a>,
+    requires_tls: bool,
     state: State,
     /// Client bytes that have not been taken yet.
     pending: Vec<u8>,
@@ -92,6 +100,7 @@ impl<'a> SniTracker<'a> {
         let state = if expected == ExpectedTls::Any { State::Done } else { State::Start };
         Self {
             expected,
+            requires_tls: false,
             state,
             pending: Vec::new(),
             client: RecordReader::default(),
@@ -99,6 +108,12 @@ impl<'a> SniTracker<'a> {
             hellos: 0,
             retry_requested: false,
         }
+    }
+
+    /// Makes a new tracker reject a client that sends anything before a ClientHello.
+    #[must_use]
+    pub fn require_tls(self) -> Self {
+        Self { requires_tls: true, state: State::Start, ..self }
     }
 
     /// Consumes bytes from the client.
@@ -121,16 +136,20 @@ impl<'a> SniTracker<'a> {
             }
         }
 
+        if self.lacks_required_tls() && self.is_done() {
+            return Err(SniError::NotTls);
+        }
+
         if self.is_withholding() && self.pending.len() > MAX_PENDING { Err(SniError::TooLong) } else { Ok(()) }
     }
 
     /// Notes that the client has finished sending.
     ///
     /// # Errors
-    /// Returns [`SniError::Malformed`] if it stopped within a ClientHello.
+    /// Fails if it stopped within a ClientHello, or within what had to become one.
     pub fn client_closed(&mut self) -> Result<(), SniError> {
         if self.is_withholding() {
-            return Err(SniError::Malformed);
+            return Err(if self.state == State::Tls { SniError::Malformed } else { SniError::NotTls });
         }
         self.state = State::Done;
         Ok(())
@@ -191,15 +210,27 @@ impl<'a> SniTracker<'a> {
     }
 
     fn is_withholding(&self) -> bool {
-        self.state == State::Tls && !self.client.handshake.is_empty()
+        let is_within_hello = self.state == State::Tls && !self.client.handshake.is_empty();
+        let has_only_requests = self.state == State::Start && self.client.header.is_empty();
+
+        is_within_hello || (self.lacks_required_tls() && !has_only_requests)
+    }
+
+    fn lacks_required_tls(&self) -> bool {
+        self.requires_tls && self.hellos == 0
     }
 
     /// Classifies the first bytes of the stream, or those after a PostgreSQL request.
     fn read_start(&mut self) -> Result<(), SniError> {
-        match self.client.header[..] {
+        let start = &self.client.header[..];
+        let may_be_request = POSTGRES_REQUESTS.iter().any(|request| request.starts_with(start));
+        if self.requires_tls && start != [HANDSHAKE] && !may_be_request {
+            return Err(SniError::NotTls);
+        }
+
+        match *start {
             [CHANGE_CIPHER_SPEC..=HEARTBEAT] => self.state = State::Undecided,
-            // SSLRequest and GSSENCRequest, from "Message Formats" in PostgreSQL's protocol documentation.
-            [0, 0, 0, 8, 0x04, 0xd2, 0x16, 0x2f | 0x30] => self.client.header.clear(),
+            [_, _, _, _, _, _, _, _] if may_be_request => self.client.header.clear(),
             // Servers disagree on where a request with another length ends.
             [0, _, _, _, 0x04, 0xd2, 0x16, 0x2f | 0x30] => return Err(SniError::Malformed),
             [0, ..] if self.client.header.len() < 8 => {}

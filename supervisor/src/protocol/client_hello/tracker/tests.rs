@@ -71,6 +71,44 @@ fn encodings(hello: &[u8]) -> Vec<Vec<u8>> {
     ]
 }
 
+/// Feeds `bytes` one at a time to a tracker that requires TLS. Returns the result, and the bytes that were forwarded.
+fn with_required_tls(expected: ExpectedTls, bytes: &[u8]) -> (Result<(), SniError>, Vec<u8>) {
+    let mut tracker = SniTracker::new(expected).require_tls();
+    let mut forwarded = Vec::new();
+
+    let result = bytes.chunks(1).try_for_each(|read| {
+        tracker.client_sent(read)?;
+        forwarded.extend(tracker.take_checked());
+        Ok(())
+    });
+    (result.and_then(|()| tracker.client_closed()), forwarded)
+}
+
+#[test]
+fn required_tls_passes_hello() {
+    let hello = client_hello(HOST);
+    for preamble in [&[][..], &SSL_REQUEST, &[GSSENC_REQUEST, SSL_REQUEST].concat()] {
+        for bytes in [[preamble, &hello].concat(), [preamble, &fragmented(&hello, 50)].concat()] {
+            assert_eq!(with_required_tls(NAME, &bytes), (Ok(()), bytes.clone()));
+            assert_eq!(with_required_tls(ExpectedTls::Any, &bytes), (Ok(()), bytes));
+        }
+    }
+}
+
+#[test]
+fn required_tls_forwards_no_plaintext() {
+    let openings = [&b"SSH-2.0-x\r\n"[..], b"\0\0\0\x29\0\x03\0\0user", b"\x16secret", b"\x16\x03\x01\0\x06secret"];
+    for opening in openings {
+        for expected in [NAME, ExpectedTls::Any] {
+            assert_eq!(with_required_tls(expected, opening), (Err(SniError::NotTls), Vec::new()));
+
+            // With `sslmode=prefer`, a client continues in plaintext if the server declines TLS.
+            let declined = [&SSL_REQUEST, opening].concat();
+            assert_eq!(with_required_tls(expected, &declined), (Err(SniError::NotTls), SSL_REQUEST.to_vec()));
+        }
+    }
+}
+
 #[test]
 fn checks_name_in_every_encoding() {
     for bytes in encodings(&client_hello(HOST)) {

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue, Uri, Version, header};
 use nova_audit::{DetailCode, Reason};
-use nova_engine::data::{EgressTarget, Specificity};
 use nova_engine::input::{Input, McpMessage};
 use nova_engine::method_guard::INVALID_OVERRIDE;
 use nova_engine::path::CanonicalPath;
+use nova_engine::transport::{HTTP_PORT, HTTPS_PORT};
 use nova_framing::{is_socket_authority, unescape_target};
 use nova_model::host::{Authority, Host};
 
@@ -27,6 +27,7 @@ use crate::protocol::headers;
 use crate::protocol::message::{Headers, Message, RequestParts};
 use crate::proxy::accept::EgressSocket;
 use crate::proxy::copy::ForwardRequest;
+use crate::proxy::egress::route::authorized;
 use crate::proxy::egress::tunnel::TunnelTarget;
 use crate::proxy::egress::{credential, filter};
 use crate::proxy::serve::{
@@ -91,27 +92,10 @@ impl Connection {
             });
         }
 
-        let tunnel_route = match &self.mode {
-            HttpMode::Tunnel(TunnelTarget { host, port, .. }) => self.guest.route(host, *port, false, record),
-            HttpMode::Proxy | HttpMode::Socket => None,
-        };
+        let Destination { parsed: destination, port, route, is_https, is_upgraded } =
+            self.destination(&head, is_websocket, record)?;
+        let (host, port) = authorized(route.as_deref(), destination.authority.host(), port);
 
-        let destination = self.destination(&head, is_websocket, tunnel_route.as_deref(), record)?;
-
-        // Inside a tunnel the scheme is ignored, because the tunnel determines whether TLS is used.
-        let is_https = match &self.mode {
-            // A route fixes the port of all requests.
-            HttpMode::Tunnel(tunnel) => self.plaintext.is_none() || (tunnel.is_upgraded() && tunnel_route.is_some()),
-            HttpMode::Proxy | HttpMode::Socket => scheme_uses_tls(head.uri(), is_websocket) == Some(true),
-        };
-        let port = self.port(&destination.authority).or(is_https.then_some(443));
-        let host = destination.authority.host();
-        let route = match self.mode {
-            HttpMode::Tunnel(_) => tunnel_route,
-            HttpMode::Proxy | HttpMode::Socket => self.guest.route(host, port.unwrap_or(80), false, record),
-        };
-
-        let (host, port) = route.as_ref().map_or((host, port), |route| (&route.host, Some(route.port)));
         let mut target = RequestTarget::parse(&head, record)?;
         let method_override = target.method_override;
         let requests_datagrams = headers::requests_datagrams(head.headers());
@@ -119,8 +103,9 @@ impl Connection {
         headers::strip_request_headers_except(head.headers_mut(), trusted_headers);
 
         let refusals = Vec::new();
+        let needs_tls = is_https || is_upgraded;
         let mut query =
-            PolicyQuery { host, port, is_https, head: &head, method_override, is_websocket, message, refusals };
+            PolicyQuery { host, port, needs_tls, head: &head, method_override, is_websocket, message, refusals };
         if let Some(literal) = target.literal_alternative(head.uri())
             && self.grants_literal(&query, &literal)
         {
@@ -140,13 +125,13 @@ impl Connection {
             }
         };
         let refusal = query.refusals.pop();
-        let permit = permit.with_route(route);
+        let permit = permit.with_route(route.clone());
         let permit = if is_grpc_call(&head) { permit.for_grpc_call() } else { permit };
         let uri = target.to_forward(head.uri(), || permit.forwards_verbatim())?;
         let permit = if needs_http1(&uri) { permit.require_http1() } else { permit };
 
         if !head.headers().value_of(header::HOST).is_some_and(|host| destination.matches_raw(host)) {
-            record_host_mismatch(head.headers(), &destination.authority, if is_https { 443 } else { 80 }, record);
+            record_host_mismatch(head.headers(), &destination.authority, default_port(is_https), record);
         }
 
         self.guest.mark_active();
@@ -157,7 +142,7 @@ impl Connection {
 
         let protocol = UpstreamProtocol::for_permit(&permit, head.version());
         let may_change_version = protocol == UpstreamProtocol::Negotiated && head.version() != Version::HTTP_2;
-        finalize_head(&mut head, &destination, permit.route(), uri)?;
+        finalize_head(&mut head, &destination, permit.route(), is_upgraded, uri)?;
         let rules = body_rules(&self.limits, &body, protocol);
         let can_await_continue = expects_continue && forwards_expectation(&body, protocol);
         let (mut body, meter) = RequestBody::new(body, rules);
@@ -202,76 +187,101 @@ impl Connection {
         )
     }
 
-    /// Extracts the destination from the one source that is authoritative in this mode.
+    /// Extracts the destination from the one source that is authoritative in this mode, and chooses its port.
     fn destination(
         &self,
         head: &impl RequestParts,
         is_websocket: bool,
-        route: Option<&Route>,
+        record: &mut Record,
+    ) -> Result<Destination, Reason> {
+        // Inside a tunnel the scheme is ignored, because the tunnel determines whether TLS is used.
+        if let HttpMode::Tunnel(TunnelTarget { host, dialed_port, .. }) = &self.mode {
+            // The policy may have changed since the tunnel opened.
+            let (port, route) = self.choose_route(host, *dialed_port, record);
+            let parsed = self.tunnel_authority(head, host, [*dialed_port, port], route.as_deref(), record)?;
+
+            let is_https = self.plaintext.is_none();
+            return Ok(Destination { parsed, port, route, is_https, is_upgraded: port != *dialed_port });
+        }
+
+        let parsed = self.proxy_authority(head, is_websocket, record)?;
+        let is_https = scheme_uses_tls(head.uri(), is_websocket) == Some(true);
+        let dialed_port = parsed.authority.port_or(default_port(is_https));
+
+        let (port, route) = self.choose_route(parsed.authority.host(), dialed_port, record);
+        Ok(Destination { parsed, port, route, is_https, is_upgraded: port != dialed_port })
+    }
+
+    /// Returns the port and the route for a call, and notes them in `record`.
+    fn choose_route(&self, host: &Host, dialed_port: u16, record: &mut Record) -> (u16, Option<Arc<Route>>) {
+        let port = self.guest.choose_port(host, dialed_port);
+        record.set_upgraded(port != dialed_port);
+        (port, self.guest.route(host, port, false, record))
+    }
+
+    fn proxy_authority(
+        &self,
+        head: &impl RequestParts,
+        is_websocket: bool,
         record: &mut Record,
     ) -> Result<Rc<ParsedAuthority>, Reason> {
         let uri = head.uri();
-        let headers = head.headers();
-        match &self.mode {
-            // Origin form, since Unix socket clients have no proxy support.
-            HttpMode::Socket if uri.authority().is_none() => {
-                let Some(host) = headers.value_of(header::HOST) else {
-                    record.set_detail(DetailCode::AuthorityMismatch);
-                    record.set_fault(NO_HOST_MESSAGE.to_owned());
-                    return Err(Reason::BadDestination);
-                };
-                self.authority_cache.get_or_parse(host)
-            }
-            HttpMode::Proxy | HttpMode::Socket => {
-                // On the proxy port, an origin-form request addresses the proxy itself.
-                if scheme_uses_tls(uri, is_websocket).is_none() {
-                    return Err(Reason::Unsupported);
-                }
-                self.authority_cache.get_or_parse(uri.authority().ok_or(Reason::BadDestination)?.as_str().as_bytes())
-            }
-            HttpMode::Tunnel(tunnel @ TunnelTarget { host, port, .. }) => {
-                let target = uri.authority().map(|target| target.as_str().as_bytes());
-                let authorities = target.into_iter().chain(headers.value_of(header::HOST));
-                let mut first = None;
-                for raw in authorities {
-                    let destination = self.authority_cache.get_or_parse(raw)?;
-                    let named = destination.authority.host();
-                    let named_port = destination.authority.port_or(*port);
-                    let is_other = named != host || ![*port, tunnel.dialed_port()].contains(&named_port);
-                    if is_other && !route.is_some_and(|route| self.guest.accepts_authority(route, named)) {
-                        record.set_detail(DetailCode::AuthorityMismatch);
-                        return Err(Reason::BadDestination);
-                    }
 
-                    first.get_or_insert(destination);
-                }
-
-                match first {
-                    // The socket has a fixed destination, so the client need not name it.
-                    None if self.is_on_socket() => {
-                        self.authority_cache.get_or_parse(Authority::new(host, *port).to_string().as_bytes())
-                    }
-                    destination => destination.ok_or(Reason::BadDestination),
-                }
-            }
+        // Origin form, since Unix socket clients have no proxy support.
+        if matches!(self.mode, HttpMode::Socket) && uri.authority().is_none() {
+            let Some(host) = head.headers().value_of(header::HOST) else {
+                record.set_detail(DetailCode::AuthorityMismatch);
+                record.set_fault(NO_HOST_MESSAGE.to_owned());
+                return Err(Reason::BadDestination);
+            };
+            return self.authority_cache.get_or_parse(host);
         }
+
+        // On the proxy port, an origin-form request addresses the proxy itself.
+        if scheme_uses_tls(uri, is_websocket).is_none() {
+            return Err(Reason::Unsupported);
+        }
+        self.authority_cache.get_or_parse(uri.authority().ok_or(Reason::BadDestination)?.as_str().as_bytes())
     }
 
-    fn port(&self, authority: &Authority) -> Option<u16> {
-        match self.mode {
-            HttpMode::Proxy | HttpMode::Socket => authority.port(),
-            HttpMode::Tunnel(TunnelTarget { may_upgrade: true, .. }) if self.plaintext.is_some() => None,
-            HttpMode::Tunnel(TunnelTarget { port, .. }) => Some(port),
+    /// Returns the authority of a request in a tunnel to `host`. It may name the dialed or the chosen one of `ports`.
+    fn tunnel_authority(
+        &self,
+        head: &impl RequestParts,
+        host: &Host,
+        ports @ [_, port]: [u16; 2],
+        route: Option<&Route>,
+        record: &mut Record,
+    ) -> Result<Rc<ParsedAuthority>, Reason> {
+        let target = head.uri().authority().map(|target| target.as_str().as_bytes());
+        let authorities = target.into_iter().chain(head.headers().value_of(header::HOST));
+
+        let mut first = None;
+        for raw in authorities {
+            let destination = self.authority_cache.get_or_parse(raw)?;
+            let named = destination.authority.host();
+            let is_other = named != host || !ports.contains(&destination.authority.port_or(port));
+            if is_other && !route.is_some_and(|route| self.guest.accepts_authority(route, named)) {
+                record.set_detail(DetailCode::AuthorityMismatch);
+                return Err(Reason::BadDestination);
+            }
+
+            first.get_or_insert(destination);
+        }
+
+        match first {
+            // The socket has a fixed destination, so the client need not name it.
+            None if self.is_on_socket() => {
+                self.authority_cache.get_or_parse(Authority::new(host, port).to_string().as_bytes())
+            }
+            destination => destination.ok_or(Reason::BadDestination),
         }
     }
 
     /// Returns whether a rule for an object store grants `literal`, which then takes the place of the canonical path.
     fn grants_literal(&self, query: &PolicyQuery<'_, impl RequestParts>, literal: &CanonicalPath) -> bool {
-        let is_granted = |port| {
-            let input = query.input(&self.guest.workload, port, literal);
-            self.guest.egress.decider.would_allow_literal(self.guest.spec.pod_uid.as_str(), &input)
-        };
-        query.port.map_or_else(|| is_granted(80) || is_granted(443), is_granted)
+        let input = query.input(&self.guest.workload, literal);
+        self.guest.egress.decider.would_allow_literal(self.guest.spec.pod_uid.as_str(), &input)
     }
 
     /// Authorizes the request, and asks again whenever it fails a filter of the winning rule.
@@ -284,8 +294,7 @@ impl Connection {
     ) -> Result<Permit, Reason> {
         loop {
             let permit = self.decide(query, path, record)?;
-            let policy = permit.policy().ok_or(Reason::NoPolicy)?;
-            let Err(refusal) = filter::check(policy.data(), &permit, query.head, body) else { return Ok(permit) };
+            let Err(refusal) = filter::check(&permit, query.head, body) else { return Ok(permit) };
 
             // A bundle from another tool may ignore the content.
             if query.refusals.iter().any(|known| known.content() == refusal.content()) {
@@ -295,10 +304,6 @@ impl Connection {
         }
     }
 
-    /// Authorizes the request for its explicit port, or for port 80 if it has none.
-    ///
-    /// A request without a port is upgraded to TLS if the rules for port 443 have the better claim to it, which the
-    /// audit record notes. Requests are never downgraded.
     fn decide(
         &self,
         query: &PolicyQuery<'_, impl RequestParts>,
@@ -306,45 +311,31 @@ impl Connection {
         record: &mut Record,
     ) -> Result<Permit, Reason> {
         let decider = &self.guest.egress.decider;
-        let host = query.host;
+        let input = query.input(&self.guest.workload, path);
 
-        let input_for_port = |port| query.input(&self.guest.workload, port, path);
-        match query.port {
-            Some(port) if query.is_https => return decider.decide_https(input_for_port(port), record),
-            Some(port) => return decider.decide_request(input_for_port(port), self.plaintext, record),
-            None => {}
+        if query.needs_tls {
+            decider.decide_https(input, record)
+        } else {
+            decider.decide_request(input, self.plaintext, record)
         }
-
-        // The tunnel, or a rule whose filter has failed, may have been for port 443.
-        record.set_dest(host.as_str(), 80);
-        record.set_upgraded(false);
-
-        let pod_uid = self.guest.spec.pod_uid.as_str();
-        let is_exact = |target: &EgressTarget| target.specificity() == Specificity::Exact;
-        match decider.decide_request(input_for_port(80), self.plaintext, record) {
-            Ok(permit) if !permit.would_deny() && permit.target().is_some_and(is_exact) => return Ok(permit),
-            Err(Reason::NoGrant) => {}
-            _ if decider.prefers_https(pod_uid, input_for_port(80), input_for_port(443)) => {}
-            decision => return decision,
-        }
-
-        record.set_dest(host.as_str(), 443);
-
-        // Omitting the cleartext proof ensures that the request cannot be forwarded without TLS.
-        let mut decision = decider.decide_request(input_for_port(443), None, record);
-        if matches!(decision, Err(Reason::TlsDowngrade)) && self.guest.adds_tls(host, 443) {
-            // A passthrough rule serves an upgraded request as it does an intercepted one.
-            decision = decider.decide_https(input_for_port(443), record);
-        }
-
-        let permit = decision.map_err(|reason| match reason {
-            Reason::TlsDowngrade => Reason::NoGrant,
-            other => other,
-        })?;
-
-        record.set_upgraded(true);
-        Ok(permit)
     }
+}
+
+/// The destination of one request.
+struct Destination {
+    /// The authority as the app wrote it.
+    parsed: Rc<ParsedAuthority>,
+    /// The chosen port, before `route` applies.
+    port: u16,
+    route: Option<Arc<Route>>,
+    /// Whether the app asked for TLS, or used it.
+    is_https: bool,
+    /// Whether the app called port 80, and the request goes to port 443.
+    is_upgraded: bool,
+}
+
+fn default_port(is_https: bool) -> u16 {
+    if is_https { HTTPS_PORT } else { HTTP_PORT }
 }
 
 /// Error message for a request whose only authority is the socket path.
@@ -374,8 +365,8 @@ fn remove_dummy_authority(head: &mut impl RequestParts, is_dummy: impl Fn(&[u8])
 /// The request attributes that a policy decision is based on.
 struct PolicyQuery<'a, H> {
     host: &'a Host,
-    port: Option<u16>,
-    is_https: bool,
+    port: u16,
+    needs_tls: bool,
     head: &'a H,
     method_override: Option<&'static str>,
     is_websocket: bool,
@@ -385,8 +376,8 @@ struct PolicyQuery<'a, H> {
 }
 
 impl<H: RequestParts> PolicyQuery<'_, H> {
-    fn input(&self, workload: &Arc<str>, port: u16, path: &CanonicalPath) -> Input {
-        let connect_input = Input::egress_connect(Arc::clone(workload), self.host, port);
+    fn input(&self, workload: &Arc<str>, path: &CanonicalPath) -> Input {
+        let connect_input = Input::egress_connect(Arc::clone(workload), self.host, self.port);
         let input =
             request_input(&connect_input, self.head, self.method_override, path, self.is_websocket, self.message);
         self.refusals.iter().map(filter::Refusal::content).fold(input, Input::carrying)
@@ -438,6 +429,7 @@ fn finalize_head(
     head: &mut impl RequestParts,
     destination: &ParsedAuthority,
     route: Option<&Route>,
+    is_upgraded: bool,
     target: Uri,
 ) -> Result<(), Reason> {
     headers::join_cookies(head.headers_mut());
@@ -445,6 +437,11 @@ fn finalize_head(
         // The server does not know the Service's name, and may serve other sites than the authorized one.
         Some(Route { host, port: 80 | 443, .. }) => HeaderValue::from_str(host.as_str()),
         Some(Route { host, port, .. }) => HeaderValue::from_str(&Authority::new(host, *port).to_string()),
+        // The server would take `:80` for another site, or repeat it in its `https://` links.
+        None if is_upgraded && destination.authority.port() == Some(HTTP_PORT) => {
+            let canonical = destination.canonical.as_bytes();
+            HeaderValue::from_bytes(canonical.strip_suffix(b":80").unwrap_or(canonical))
+        }
         None => Ok(destination.canonical.clone()),
     };
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use nova_audit::Reason;
 use nova_engine::input::{FilteredContent, Input};
-use nova_engine::transport::TunnelRules;
 use nova_model::host::Host;
 use tokio::io::AsyncReadExt;
 
@@ -19,28 +18,15 @@ use crate::proxy::egress::GuestConnection;
 /// How long an app may take to start TLS. It delays the protocols in which the server speaks first.
 const CLIENT_HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Another rule for the destination of a TCP rule with a client certificate.
-pub(super) enum CompetingRule {
-    Inspecting,
-    /// A rule or an audit mode that allows the app's own TLS.
-    Passthrough,
-}
-
-/// Returns the rule that competes for the tunnel `connect`, if opaque bytes in it would get a client certificate.
-pub(super) fn competing_rule(guest: &GuestConnection, connect: &Input) -> Option<CompetingRule> {
+/// Returns whether opaque bytes in the tunnel `connect` would get a client certificate, while another rule or an audit
+/// mode allows the app's own TLS.
+pub(super) fn competes_with_passthrough(guest: &GuestConnection, connect: &Input) -> bool {
     let decider = &guest.egress.decider;
     let pod_uid = guest.spec.pod_uid.as_str();
     let opaque = connect.opaque();
-    if !decider.would_use_credential(pod_uid, &opaque) {
-        return None;
-    }
 
-    let policy = decider.current_policy()?;
-    if TunnelRules::new(policy.data(), &connect.clone().with_workload(&guest.subject)).inspects() {
-        return Some(CompetingRule::Inspecting);
-    }
-
-    decider.would_allow(pod_uid, opaque.carrying(FilteredContent::AppTls)).then_some(CompetingRule::Passthrough)
+    decider.would_use_credential(pod_uid, &opaque)
+        && decider.would_allow(pod_uid, opaque.carrying(FilteredContent::AppTls))
 }
 
 /// Returns the input for a tunnel that starts with `first_bytes`. It mentions the app's TLS only where that matters.

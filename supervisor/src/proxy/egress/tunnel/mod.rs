@@ -1,8 +1,8 @@
 //! Tunnels to a single destination, opened by CONNECT, SOCKS5 or a declared dependency.
 //!
 //! ```text
-//! open  decide(opaque) -> granted, and the most specific rule does not inspect: dial  -> Opaque
-//!                     \-> the most specific rule inspects: decide(connect), no dial   -> Inspected
+//! open  choose the port -> the most specific rule inspects: decide(connect), no dial  -> Inspected
+//!                       \-> otherwise: decide(opaque), dial                           -> Opaque
 //! run   Opaque:    check the first bytes, then copy everything under the one permit
 //!       Inspected: authorize each HTTP request, also inside intercepted TLS; reopen as Opaque for other bytes
 //!       Undecided: reopen as Opaque, with a client certificate unless the app starts its own TLS
@@ -17,14 +17,11 @@ mod sni_check;
 use std::sync::Arc;
 
 use nova_audit::{DetailCode, Reason};
-use nova_engine::data::EgressTarget;
 use nova_engine::input::Input;
-use nova_engine::transport::{TunnelRules, workload_defaults_to_443};
-use nova_model::Dependency;
+use nova_engine::transport::TunnelRules;
 use nova_model::host::Host;
 use tracing::Instrument;
 
-use self::certificate::CompetingRule;
 pub(super) use self::inspected::is_intercepted;
 use super::GuestConnection;
 use super::route::authorized;
@@ -43,21 +40,22 @@ pub(super) enum OpenTunnel {
     Undecided(TunnelTarget),
 }
 
-/// The destination of the requests inside a tunnel.
+/// The destination of a tunnel.
 pub(super) struct TunnelTarget {
     pub(super) host: Host,
+    /// The port that the app named.
+    pub(super) dialed_port: u16,
+    /// The port that was chosen for it when the tunnel opened.
     pub(super) port: u16,
-    /// Whether the app dialed port 80 by name. Each request then goes to port 80 or 443, like a URL without a port.
-    pub(super) may_upgrade: bool,
 }
 
 impl TunnelTarget {
-    pub(super) fn dialed_port(&self) -> u16 {
-        if self.may_upgrade { 80 } else { self.port }
+    fn new(guest: &GuestConnection, host: &Host, dialed_port: u16) -> Self {
+        Self { host: host.clone(), dialed_port, port: guest.choose_port(host, dialed_port) }
     }
 
-    pub(super) fn is_upgraded(&self) -> bool {
-        self.port != self.dialed_port()
+    fn is_upgraded(&self) -> bool {
+        self.port != self.dialed_port
     }
 }
 
@@ -65,129 +63,98 @@ impl TunnelTarget {
 pub(super) async fn open(
     guest: &GuestConnection,
     host: &Host,
-    port: u16,
+    dialed_port: u16,
     record: &mut Record,
 ) -> Result<OpenTunnel, Reason> {
-    open_target(guest, TunnelTarget { host: host.clone(), port, may_upgrade: false }, record).await
-}
+    guest.wait_for_pod(host, dialed_port).await;
 
-async fn open_target(
-    guest: &GuestConnection,
-    destination: TunnelTarget,
-    record: &mut Record,
-) -> Result<OpenTunnel, Reason> {
-    let host = &destination.host;
-    let port = destination.port;
-    guest.wait_for_pod(host, port).await;
+    let destination = TunnelTarget::new(guest, host, dialed_port);
+    record.set_upgraded(destination.is_upgraded());
 
-    let route = guest.route(host, port, false, record);
-    let (callee, callee_port) = authorized(route.as_deref(), host, port);
-    let decider = &guest.egress.decider;
-
+    let route = guest.route(host, destination.port, false, record);
+    let (callee, callee_port) = authorized(route.as_deref(), host, destination.port);
     let input = Input::egress_connect(Arc::clone(&guest.workload), callee, callee_port);
-    match certificate::competing_rule(guest, &input) {
-        Some(CompetingRule::Inspecting) => return open_inspected(guest, destination, input, false, record),
-        Some(CompetingRule::Passthrough) if !destination.is_upgraded() => {
-            return decider.decide(input, record).map(|_| OpenTunnel::Undecided(destination));
-        }
-        _ => {}
+    if needs_inspection(guest, &input, &destination) {
+        return open_inspected(guest, destination, input, record);
     }
 
-    let to_workload = match decider.decide(input.opaque(), record) {
-        Ok(permit) if needs_inspection(&permit, &destination) => {
-            matches!(permit.target(), Some(EgressTarget::Workload { .. }))
-        }
-        Ok(permit) => return dial(guest, permit.with_route(route), record).await,
-        Err(Reason::NeedsOpaqueGrant) => false,
+    let decider = &guest.egress.decider;
+    if !destination.is_upgraded() && certificate::competes_with_passthrough(guest, &input) {
+        return decider.decide(input, record).map(|_| OpenTunnel::Undecided(destination));
+    }
+
+    match decider.decide(input.opaque(), record) {
+        Ok(permit) => dial(guest, permit.with_route(route), &destination, record).await,
+        Err(Reason::NeedsOpaqueGrant) => open_inspected(guest, destination, input, record),
         Err(reason) => {
             // Rules apply to pods, so a Service without any has no rules either.
             let is_idle = route.is_some_and(|route| route.is_outside() && !route.service.has_endpoints());
             if is_idle && reason == Reason::NoGrant {
                 record.set_detail(DetailCode::NoEndpoints);
             }
-            return Err(reason);
+            Err(reason)
         }
+    }
+}
+
+/// Like [`open`], but parses the host name first, and removes a search domain.
+pub(super) async fn open_by_name(
+    guest: &GuestConnection,
+    name: &str,
+    port: u16,
+    record: &mut Record,
+) -> Result<OpenTunnel, Reason> {
+    let Ok(host) = Host::parse(name) else {
+        record.deny(Reason::BadDestination);
+        return Err(Reason::BadDestination);
     };
 
-    open_inspected(guest, destination, input, to_workload, record)
+    open(guest, &guest.without_search_domain(host), port, record).await
+}
+
+/// Returns whether the tunnel `connect` is inspected, whether or not opaque bytes would be allowed.
+fn needs_inspection(guest: &GuestConnection, connect: &Input, destination: &TunnelTarget) -> bool {
+    let decider = &guest.egress.decider;
+    let Some(policy) = decider.current_policy() else { return false };
+    if TunnelRules::new(policy.data(), &connect.clone().with_workload(&guest.subject)).inspects() {
+        return true;
+    }
+
+    // The app expects port 80, so under passthrough the supervisor must add TLS to each request.
+    destination.is_upgraded() && !decider.would_originate_tls(guest.spec.pod_uid.as_str(), &connect.opaque())
 }
 
 fn open_inspected(
     guest: &GuestConnection,
-    mut destination: TunnelTarget,
+    destination: TunnelTarget,
     input: Input,
-    mut to_workload: bool,
     record: &mut Record,
 ) -> Result<OpenTunnel, Reason> {
     // This permit is never used to dial. Each inner request needs its own.
     let connect_permit = guest.egress.decider.decide(input, record)?;
     let policy = connect_permit.policy().ok_or(Reason::NoPolicy)?;
 
-    let callee = connect_permit.input().host().ok_or(Reason::BadDestination)?;
-    let callee_port = connect_permit.input().dest_port().ok_or(Reason::BadDestination)?;
-    for (_, target) in policy.egress_targets(&guest.subject, callee, callee_port) {
-        to_workload |= matches!(target, EgressTarget::Workload { .. });
-    }
-    let intercept = TunnelRules::new(policy.data(), connect_permit.input()).intercepts();
-
-    // A workload's ports may be different services.
-    destination.may_upgrade &= !to_workload;
-    Ok(OpenTunnel::Inspected { destination, to_workload, intercept })
-}
-
-/// Returns whether a tunnel that `permit` allows as opaque is inspected anyway, so that a more specific rule can apply.
-///
-/// Audit mode also inspects a workload's HTTP port, so that its requests are logged, and so that the tunnel survives
-/// the rules which are written for them.
-fn needs_inspection(permit: &Permit, destination: &TunnelTarget) -> bool {
-    // Passthrough would send the app's plaintext to port 443.
-    if destination.is_upgraded() && !permit.originates_tls() {
-        return true;
-    }
-
-    let Some(policy) = permit.policy() else { return false };
-    let rules = TunnelRules::new(policy.data(), permit.input());
-    match permit.target() {
-        Some(EgressTarget::Workload { .. }) if !permit.is_audit_only() => rules.intercepts(),
-        Some(target @ EgressTarget::Workload { .. }) if !target.is_opaque_port() => true,
-        _ => rules.inspects(),
-    }
+    let rules = TunnelRules::new(policy.data(), connect_permit.input());
+    Ok(OpenTunnel::Inspected { destination, to_workload: rules.leads_to_workload(), intercept: rules.intercepts() })
 }
 
 /// Returns whether a wider rule or audit mode allows copying the bytes of an inspected tunnel unread.
 fn allows_opaque(guest: &GuestConnection, target: &TunnelTarget, first_bytes: &[u8]) -> bool {
-    let port = opaque_port(guest, target, first_bytes);
-    let input = routed_input(guest, &target.host, port, first_bytes);
+    let route = guest.with_router(false, |router| router.route(&target.host, target.port));
+    let (callee, callee_port) = authorized(route.as_ref(), &target.host, target.port);
+
+    let input = certificate::opaque_input(guest, callee, callee_port, first_bytes);
     guest.egress.decider.would_allow(guest.spec.pod_uid.as_str(), input)
-}
-
-/// Returns the port for opaque bytes. An upgraded tunnel returns to port 80, unless a rule adds TLS to those bytes too.
-fn opaque_port(guest: &GuestConnection, target: &TunnelTarget, first_bytes: &[u8]) -> u16 {
-    if !target.is_upgraded() {
-        return target.port;
-    }
-
-    let input = routed_input(guest, &target.host, target.port, first_bytes);
-    let adds_tls = guest.egress.decider.would_originate_tls(guest.spec.pod_uid.as_str(), &input);
-    if adds_tls { target.port } else { target.dialed_port() }
-}
-
-fn routed_input(guest: &GuestConnection, host: &Host, port: u16, first_bytes: &[u8]) -> Input {
-    let route = guest.with_router(false, |router| router.route(host, port));
-    let (callee, callee_port) = authorized(route.as_ref(), host, port);
-    certificate::opaque_input(guest, callee, callee_port, first_bytes)
 }
 
 /// Authorizes, dials and runs a tunnel whose first bytes have shown that it is opaque.
 async fn reopen_as_opaque(guest: &GuestConnection, target: &TunnelTarget, client: PrefixedStream, mut record: Record) {
-    let port = opaque_port(guest, target, client.prefix());
-    record.set_upgraded(port != target.dialed_port());
-    let route = guest.route(&target.host, port, false, &mut record);
-    let (callee, callee_port) = authorized(route.as_deref(), &target.host, port);
+    let route = guest.route(&target.host, target.port, false, &mut record);
+    let (callee, callee_port) = authorized(route.as_deref(), &target.host, target.port);
 
     let input = certificate::opaque_input(guest, callee, callee_port, client.prefix());
     let opened = match guest.egress.decider.decide(input, &mut record) {
-        Ok(permit) => dial(guest, permit.with_route(route), &mut record).await,
+        Ok(permit) => dial(guest, permit.with_route(route), target, &mut record).await,
         Err(reason) => {
             guest.throttle_denial().await;
             Err(reason)
@@ -200,47 +167,19 @@ async fn reopen_as_opaque(guest: &GuestConnection, target: &TunnelTarget, client
     }
 }
 
-async fn dial(guest: &GuestConnection, permit: Permit, record: &mut Record) -> Result<OpenTunnel, Reason> {
+async fn dial(
+    guest: &GuestConnection,
+    permit: Permit,
+    target: &TunnelTarget,
+    record: &mut Record,
+) -> Result<OpenTunnel, Reason> {
+    let permit = if target.is_upgraded() { permit.require_tls() } else { permit };
+
     guest.mark_active();
     let span = record.span();
     let upstream = guest.egress.dialer.connect_upstream(&permit, &guest.endpoint, record).instrument(span).await;
     let upstream = upstream.inspect_err(|reason| record.fail(*reason))?;
     Ok(OpenTunnel::Opaque { permit, upstream })
-}
-
-/// Like [`open`], but parses the host name first, removes a search domain, and upgrades port 80.
-pub(super) async fn open_by_name(
-    guest: &GuestConnection,
-    name: &str,
-    port: u16,
-    record: &mut Record,
-) -> Result<OpenTunnel, Reason> {
-    let Ok(host) = Host::parse(name) else {
-        record.deny(Reason::BadDestination);
-        return Err(Reason::BadDestination);
-    };
-
-    let host = guest.without_search_domain(host);
-    let is_upgraded = port == 80 && guest.upgrades_port_80(&host);
-    record.set_upgraded(is_upgraded);
-
-    let destination = TunnelTarget { host, port: if is_upgraded { 443 } else { port }, may_upgrade: port == 80 };
-    open_target(guest, destination, record).await
-}
-
-/// Like [`open_by_name`], but also upgrades port 80 of a workload.
-pub(super) async fn open_dependency(
-    guest: &GuestConnection,
-    Dependency { host, port, .. }: &Dependency,
-    record: &mut Record,
-) -> Result<OpenTunnel, Reason> {
-    let policy = guest.egress.decider.current_policy().filter(|_| *port == 80);
-    if policy.is_some_and(|policy| workload_defaults_to_443(policy.data(), &guest.subject, host)) {
-        record.set_upgraded(true);
-        return open(guest, host, 443, record).await;
-    }
-
-    open_by_name(guest, host.as_str(), *port, record).await
 }
 
 /// Runs an opaque tunnel to completion and returns `None`.

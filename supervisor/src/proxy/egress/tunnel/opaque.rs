@@ -1,17 +1,17 @@
-//! Opaque tunnels: the opening bytes are checked for SNI, then everything is copied under one permit.
+//! Opaque tunnels: the opening bytes are checked for TLS and its SNI, then everything is copied under one permit.
 
-use nova_audit::{DetailCode, Reason};
+use nova_audit::{DetailCode, Reason, Verdict};
 use nova_engine::data::EgressTarget;
 use nova_model::host::Host;
 
 use super::reject::close_with_error;
 use super::sni_check::{OpeningError, TunnelOpening};
 use crate::audit::{Entry, Record};
-use crate::authz::{Permit, until_revoked};
+use crate::authz::{Permit, explain_tls_required, until_revoked};
 use crate::conn::CloseWatcher;
 use crate::limits::flow::Flow;
 use crate::net::stream::{PrefixedStream, Stream};
-use crate::protocol::client_hello::{ExpectedTls, SniError};
+use crate::protocol::client_hello::{ExpectedTls, SniError, SniTracker};
 use crate::proxy::copy::{CopyLimits, copy_bidirectional};
 use crate::proxy::egress::GuestConnection;
 use crate::tls::{Callee, until_distrusted};
@@ -41,11 +41,16 @@ pub(super) async fn run(
         }
     };
 
+    let mut tracker = SniTracker::new(expected_tls(guest, &permit));
+    if permit.requires_app_tls() {
+        tracker = tracker.require_tls();
+    }
+
     let mut opening = TunnelOpening::new(client, upstream);
     let checked = tokio::select! {
         biased;
         reason = until_terminated(&mut close_watcher, &permit) => Err(OpeningError::Closed(reason)),
-        checked = opening.check(expected_tls(guest, &permit), &limits) => checked,
+        checked = opening.check(tracker, &limits) => checked,
     };
 
     record.add_bytes(opening.from_caller, opening.to_caller);
@@ -61,6 +66,8 @@ pub(super) async fn run(
 
     if opening.has_client_hello {
         permit.mark_app_tls();
+    } else if permit.would_deny_plaintext() && (opening.from_caller > 0 || !opening.caller.prefix.is_empty()) {
+        record.verdict(Verdict::WouldDeny, Reason::TlsRequired);
     }
 
     let mut record = record.into_sent();
@@ -119,6 +126,7 @@ async fn reject(guest: &GuestConnection, permit: &Permit, opening: TunnelOpening
     let reason = match violation {
         SniError::UnexpectedTls if permit.certificate().is_some() => Reason::NeedsOpaqueGrant,
         SniError::UnexpectedTls => Reason::AppTlsToWorkload,
+        SniError::NotTls => Reason::TlsRequired,
         _ => Reason::SniMismatch,
     };
     guest.set_close_reason(reason);
@@ -127,6 +135,7 @@ async fn reject(guest: &GuestConnection, permit: &Permit, opening: TunnelOpening
 
     match violation {
         SniError::UnexpectedTls => {}
+        SniError::NotTls => explain_tls_required(&mut record),
         SniError::WrongName(name) => {
             record.set_detail(DetailCode::DifferentSni);
             record.set_sni(&name);

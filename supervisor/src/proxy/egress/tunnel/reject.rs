@@ -30,14 +30,15 @@ pub(super) async fn close_with_error(mut client: Stream, reason: Reason, record:
     let _ = tokio::time::timeout(REJECT_TIMEOUT, sending).await;
 }
 
-/// Returns the bytes to send in response to a rejected TLS handshake.
+/// Returns the bytes to send in response to the rejected start of a tunnel.
 ///
-/// TLS to a workload is an error that the app's author can fix, so it gets a plaintext explanation. The handshake fails
-/// on it, and it shows up in logs, traces and some TLS libraries' errors. Other cases get an alert, which every TLS
-/// library reports by name.
+/// TLS to a workload, and plaintext where TLS is required, are errors that the app's author can fix, so they get an
+/// explanation in an HTTP response. Other protocols fail on it, and it shows up in logs, traces and some libraries'
+/// errors. The remaining cases get an alert, which every TLS library reports by name.
 fn error_payload(reason: Reason, record: &mut Entry) -> Option<Vec<u8>> {
     match reason {
         Reason::AppTlsToWorkload => Some(raw_error_response(record, reason, "TLS")),
+        Reason::TlsRequired => Some(raw_error_response(record, reason, "plaintext")),
         Reason::NeedsOpaqueGrant => Some(client_hello::fatal_alert(AlertDescription::AccessDenied)),
         Reason::SniMismatch => Some(client_hello::fatal_alert(AlertDescription::UnrecognisedName)),
         _ => None,

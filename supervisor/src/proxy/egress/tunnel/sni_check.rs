@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use crate::cause::log_cause;
 use crate::endpoint::bandwidth::BandwidthLimiter;
 use crate::net::stream::{PrefixedStream, Stream, write_and_flush};
-use crate::protocol::client_hello::{ExpectedTls, SniError, SniTracker};
+use crate::protocol::client_hello::{SniError, SniTracker};
 use crate::proxy::copy::{Activity, CopyLimits, CopySide};
 use crate::tls::is_certificate_rejection;
 
@@ -45,22 +45,21 @@ impl TunnelOpening {
     }
 
     /// Forwards data until the client can send no further ClientHello. Unsent client bytes remain buffered in `caller`.
-    pub(super) async fn check(&mut self, expected: ExpectedTls<'_>, limits: &CopyLimits) -> Result<(), OpeningError> {
+    pub(super) async fn check(&mut self, tracker: SniTracker<'_>, limits: &CopyLimits) -> Result<(), OpeningError> {
         let activity = Activity::new();
         tokio::select! {
             biased;
-            result = self.forward(expected, limits, &activity) => result,
+            result = self.forward(tracker, limits, &activity) => result,
             reason = limits.idle.until_exceeded(&activity) => Err(OpeningError::Closed(reason)),
         }
     }
 
     async fn forward(
         &mut self,
-        expected: ExpectedTls<'_>,
+        mut tracker: SniTracker<'_>,
         limits: &CopyLimits,
         activity: &Activity,
     ) -> Result<(), OpeningError> {
-        let mut tracker = SniTracker::new(expected);
         tracker.client_sent(&std::mem::take(&mut self.caller.prefix))?;
         let mut caller_buf = Vec::with_capacity(4096);
         let mut callee_buf = Vec::with_capacity(16 * 1024);
@@ -153,6 +152,7 @@ mod tests {
     use std::future::pending;
 
     use super::*;
+    use crate::protocol::client_hello::ExpectedTls;
     use crate::protocol::client_hello::tests::client_hello;
     use crate::proxy::copy::copy_bidirectional;
     use crate::proxy::copy::stream::tests::{closed_upstream, copy_limits, tcp_pair};
@@ -164,7 +164,7 @@ mod tests {
         let caller = PrefixedStream::new(client_hello("api.test").into(), Stream::Tcp(caller));
         let limits = copy_limits();
         let mut opening = TunnelOpening::new(caller, Stream::Tcp(callee));
-        assert_eq!(opening.check(ExpectedTls::Name("api.test"), &limits).await, Ok(()));
+        assert_eq!(opening.check(SniTracker::new(ExpectedTls::Name("api.test")), &limits).await, Ok(()));
 
         let copy = copy_bidirectional(opening.caller, opening.callee, limits, pending());
         // The app never closes, which must not block the copy.

@@ -1,6 +1,7 @@
 //! Credentials that are client certificates or tokens.
 
 use k8s_openapi::ByteString;
+use nova_engine::transport::choose_port;
 
 use super::*;
 
@@ -54,6 +55,45 @@ fn frozen_policy_keeps_no_old_spiffe_id() {
 
     bind(&mut world, json!({"form": "svid", "spiffe_id": "spiffe://example.org/new"}));
     assert!(!has_rule(&world));
+}
+
+#[test]
+fn revoked_rule_keeps_its_port() {
+    let secure = json!({"from": {"workload": "web"}, "to": {"external": "a.test", "port": 443}, "credential": "key"});
+    let plain = json!({"from": {"workload": "web"}, "to": {"external": "*", "port": 80}});
+    let revocations: [fn(&mut World); 2] = [
+        |world| world.cluster.credentials = Arc::default(),
+        |world| _ = bind(world, json!({"form": "svid", "spiffe_id": "spiffe://example.org/other"})),
+    ];
+
+    for (revoke, has_malformed_policy) in revocations.into_iter().flat_map(|revoke| [(revoke, false), (revoke, true)]) {
+        let mut world = shop();
+        world.policy("shop", "1", json!([secure, plain]));
+        bind(&mut world, json!({"form": "svid"}));
+
+        if has_malformed_policy {
+            let policy = json!({"metadata": {"name": "other", "namespace": "shop"}, "spec": {"rules": [{"x": 1}]}});
+            put(&mut world.cluster.policies, "shop", "other", serde_json::from_value(policy).unwrap());
+        }
+        revoke(&mut world);
+        world.reconcile();
+
+        let data = data(&world.spec().bundle.as_ref().unwrap().0);
+        assert!(data.credentials.is_empty());
+        assert_eq!(choose_port(&data, "shop/web", &"a.test".parse().unwrap(), 80, |_| None), 443);
+    }
+}
+
+#[test]
+fn status_reports_hidden_rule() {
+    let rule = |port| json!({"from": {"workload": "web"}, "to": {"external": "a.test", "port": port}, "http": {}});
+
+    let mut world = shop();
+    world.policy("shop", "1", json!([rule(443), rule(80)]));
+    world.reconcile();
+
+    let statuses = json!(world.statuses).to_string();
+    assert!(statuses.contains("calls to port 80 go there"), "{statuses}");
 }
 
 #[test]

@@ -147,7 +147,7 @@ fn recreated_service_blocks_no_deletion() {
 }
 
 #[test]
-fn held_audit_mode_blocks_no_narrowing() {
+fn deleted_service_does_not_hold_audit_rule() {
     let rules = |paths: &[&str]| {
         let mut audit = get(&service("api"), paths);
         audit["audit"] = true.into();
@@ -155,7 +155,7 @@ fn held_audit_mode_blocks_no_narrowing() {
     };
     let mut world = approved(rules(&["/admin", "/public"]));
     delete_service(&mut world, "alias");
-    assert_eq!(world.statuses["shop/p"]["state"], "Held");
+    assert_eq!(world.statuses["shop/p"]["state"], "Active");
 
     world.policy("shop", "1", rules(&["/public"]));
     assert_eq!(paths(&mut world), ["/public"]);

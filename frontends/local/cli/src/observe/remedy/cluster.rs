@@ -93,6 +93,7 @@ pub(super) fn network(record: &NetworkRecord, reason: Reason, cause: String, por
         | Reason::McpMismatch
         | Reason::McpMalformed
         | Reason::TlsDowngrade
+        | Reason::TlsRequired
         | Reason::CredentialNotGranted
         | Reason::AppCredential
         | Reason::GetBody

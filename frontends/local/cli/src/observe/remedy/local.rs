@@ -48,6 +48,10 @@ pub(super) fn network(record: &NetworkRecord, reason: Reason, cause: String) -> 
             "The GET or HEAD request had a body, which presets and grants with no_get_body do not forward. If the \
              app needs that, grant the request with --allow.",
         ),
+        Reason::TlsRequired => String::from(
+            "The app sent plaintext, but this destination is allowed only with TLS. For SSH or a database, grant \
+             HOST:PORT, and for plain HTTP, http://HOST:PORT.",
+        ),
         Reason::NoPolicy | Reason::EngineError => format!("{cause} Run `nova doctor`."),
         Reason::Malformed => format!(
             "The app did not send valid HTTP on a port whose grants inspect requests. For another protocol, grant \
