@@ -133,6 +133,11 @@ impl GrantedCertificate {
         }
     }
 
+    pub(super) fn is_removed(&self, credentials: &Credentials, endpoint: &EndpointSpec) -> bool {
+        let Self::Stored(credential) = self else { return false };
+        credentials.is_removed(&endpoint.workload, credential)
+    }
+
     fn is_declared_by(&self, policy: &Policy) -> bool {
         let form = match self {
             Self::Svid(_) => CredentialForm::Svid,

@@ -419,10 +419,13 @@ impl Decider {
         self.evaluate(&policy, pod_uid, input).outcome.target.as_deref().is_some_and(EgressTarget::originates_tls)
     }
 
-    /// Returns whether the active policy still allows `permit`, and its `endpoint` still lists its credentials. Without
-    /// an active policy, new calls are denied but open ones continue.
+    /// Returns whether the active policy still allows `permit`, its `endpoint` still lists its credentials, and the
+    /// node still has its client certificate. Without an active policy, new calls are denied but open ones continue.
     pub fn still_allows(&self, permit: &Permit, endpoint: &Endpoint) -> bool {
         if permit.credentials.as_ref().is_some_and(|granted| !granted.are_listed_by(&endpoint.spec())) {
+            return false;
+        }
+        if permit.certificate().is_some_and(|granted| granted.is_removed(&self.credentials, &permit.endpoint)) {
             return false;
         }
 

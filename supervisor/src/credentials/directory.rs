@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use arc_swap::ArcSwap;
 use futures_util::FutureExt;
@@ -17,6 +18,7 @@ use nova_daemon::error_chain::{BoxError, MultiError};
 use nova_daemon::file_watch::{FileVersions, Fingerprint, fingerprint};
 use nova_identity::{IdentitySource, read_secret, versions_with_tenants};
 use nova_model::{Workload, is_plain_name};
+use tokio::sync::Notify;
 
 use super::value::{CredentialValue, InvalidCredentialError};
 use super::{Credential, CredentialSource, UnavailableReason};
@@ -47,6 +49,7 @@ enum CredentialReloadError {
 pub(super) struct DirectorySource {
     dir: PathBuf,
     entries: ArcSwap<BTreeMap<String, CachedFile>>,
+    certificate_removed: Notify,
 }
 
 #[derive(Clone)]
@@ -58,7 +61,7 @@ struct CachedFile {
 
 impl DirectorySource {
     pub(super) fn open(dir: PathBuf) -> Result<Self, CredentialDirError> {
-        let this = Self { dir, entries: ArcSwap::default() };
+        let this = Self { dir, entries: ArcSwap::default(), certificate_removed: Notify::new() };
         let listed = this.list()?;
         // Invalid files are reported later, by the file watcher's reload.
         let _errors = this.reread(&listed);
@@ -132,6 +135,13 @@ impl DirectorySource {
         }
 
         self.entries.store(Arc::new(next));
+
+        // The last value need not be a certificate, since it may have replaced one that is still in use.
+        for (_, file) in old.iter().filter(|(name, _)| !files.contains_key(*name)) {
+            file.credential.is_removed.store(true, Ordering::Release);
+            self.certificate_removed.notify_one();
+        }
+
         errors
     }
 
@@ -188,6 +198,10 @@ impl CredentialSource for DirectorySource {
 
     fn cached(&self) -> Vec<Arc<Credential>> {
         self.entries.load().values().map(|entry| Arc::clone(&entry.credential)).collect()
+    }
+
+    fn certificate_removed(&self) -> &Notify {
+        &self.certificate_removed
     }
 
     fn run_refresh(

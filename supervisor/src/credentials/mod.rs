@@ -26,7 +26,7 @@ mod vault;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
@@ -38,6 +38,7 @@ use nova_identity::{ClientCertificate, IdentitySource};
 use nova_model::Workload;
 use nova_proto::admin::{Problem, ProblemCode};
 use nova_supervisor_config::CredentialConfig;
+use tokio::sync::Notify;
 
 use crate::endpoint::EndpointSpec;
 use crate::endpoint::table::EndpointTable;
@@ -67,6 +68,8 @@ pub struct Credential {
     name: String,
     version: u64,
     value: CredentialValue,
+    /// Set when its file is removed. All versions that the file has had share it.
+    is_removed: Arc<AtomicBool>,
 }
 
 impl Credential {
@@ -74,7 +77,8 @@ impl Credential {
     fn new(name: &str, value: CredentialValue, previous: Option<&Self>) -> Self {
         let unchanged_version = previous.filter(|previous| previous.value == value).map(Self::version);
         let version = unchanged_version.unwrap_or_else(|| NEXT_VERSION.fetch_add(1, Ordering::Relaxed));
-        Self { name: name.to_owned(), version, value }
+        let is_removed = previous.map(|previous| Arc::clone(&previous.is_removed)).unwrap_or_default();
+        Self { name: name.to_owned(), version, value, is_removed }
     }
 
     pub fn name(&self) -> &str {
@@ -107,7 +111,7 @@ impl Credential {
 
     /// Parses a credential from file contents, for tests and fuzzing.
     pub fn parse(name: &str, file: &[u8]) -> Result<Self, InvalidCredentialError> {
-        Ok(Self { name: name.to_owned(), version: 0, value: CredentialValue::parse(file)? })
+        Ok(Self { name: name.to_owned(), version: 0, value: CredentialValue::parse(file)?, is_removed: Arc::default() })
     }
 }
 
@@ -134,6 +138,9 @@ trait CredentialSource: Component {
 
     /// Returns all credentials currently in memory.
     fn cached(&self) -> Vec<Arc<Credential>>;
+
+    /// Returns the signal that a client certificate may have gone missing, which is sent with `notify_one`.
+    fn certificate_removed(&self) -> &Notify;
 
     /// Keeps the credentials listed by `endpoints` up to date. Files are instead watched through the component's reload
     /// hook.
@@ -173,6 +180,14 @@ impl Credentials {
         self.source.as_ref().ok_or(UnavailableReason::Missing)?.get(workload, name)
     }
 
+    /// Returns whether the value that `workload` got as `credential` is gone. One that has been replaced is not, and
+    /// neither is one whose store is down.
+    pub(crate) fn is_removed(&self, workload: &Workload, credential: &Credential) -> bool {
+        // A removed file may leave another of the same name in its place.
+        credential.is_removed.load(Ordering::Acquire)
+            || matches!(self.get(workload, credential.name()), Err(UnavailableReason::Missing))
+    }
+
     /// Returns a warning if `workload` has no value for the stored credential `name`.
     pub(crate) fn missing_value_warning(&self, workload: &Workload, name: &str) -> Option<String> {
         if !matches!(self.get(workload, name), Err(UnavailableReason::Missing)) {
@@ -199,8 +214,8 @@ impl Credentials {
         let _timed_out = tokio::time::timeout(INITIAL_FETCH_TIMEOUT, fetched).await;
     }
 
-    /// Keeps credentials from a remote store up to date, authenticating with SVIDs from `identity`, and erases unused
-    /// tokens. Runs until dropped.
+    /// Keeps credentials from a remote store up to date, authenticating with SVIDs from `identity`, erases unused
+    /// tokens, and closes the connections of removed client certificates. Runs until dropped.
     pub async fn run_refresh(
         self: Arc<Self>,
         endpoints: Arc<EndpointTable>,
@@ -213,7 +228,14 @@ impl Credentials {
             }
         };
 
-        tokio::join!(refresh_store, self.tokens.run_eviction(&endpoints, &policy));
+        let reauthorize = async {
+            while let Some(source) = &self.source {
+                source.certificate_removed().notified().await;
+                policy.reauthorize();
+            }
+        };
+
+        tokio::join!(refresh_store, reauthorize, self.tokens.run_eviction(&endpoints, &policy));
     }
 }
 

@@ -44,6 +44,7 @@ pub(super) struct VaultSource {
     token_changed: Notify,
     /// Notified when a new cache is published.
     updated: Notify,
+    certificate_removed: Notify,
 }
 
 /// The results of the latest fetches.
@@ -78,13 +79,26 @@ struct CacheEntry {
 impl VaultSource {
     /// Creates the source. Nothing is fetched until `run_refresh` is polled.
     pub(super) fn new(config: VaultConfig) -> Self {
-        Self { config, cache: ArcSwap::default(), token_changed: Notify::new(), updated: Notify::new() }
+        Self {
+            config,
+            cache: ArcSwap::default(),
+            token_changed: Notify::new(),
+            updated: Notify::new(),
+            certificate_removed: Notify::new(),
+        }
     }
 
     /// Publishes a new cache and logs any warnings that are new.
     fn publish(&self, cache: &Cache) {
-        let previous = self.describe_errors(&self.cache.swap(Arc::new(cache.clone())));
+        let replaced = self.cache.swap(Arc::new(cache.clone()));
         self.updated.notify_waiters();
+
+        // The value may have expired during an outage, so its kind is no longer known.
+        if cache.missing_keys().any(|key| replaced.entries.get(key).is_some_and(|entry| !entry.has_no_value())) {
+            self.certificate_removed.notify_one();
+        }
+
+        let previous = self.describe_errors(&replaced);
         for warning in self.describe_errors(cache).iter().filter(|warning| !previous.contains(warning)) {
             tracing::warn!("{warning}");
         }
@@ -111,7 +125,18 @@ impl VaultSource {
     }
 }
 
+impl CacheEntry {
+    /// Returns whether the store has confirmed that there is no usable value, and none is cached.
+    fn has_no_value(&self) -> bool {
+        self.is_missing && self.value.is_none()
+    }
+}
+
 impl Cache {
+    fn missing_keys(&self) -> impl Iterator<Item = &CacheKey> {
+        self.entries.iter().filter(|(_, entry)| entry.has_no_value()).map(|(key, _)| key)
+    }
+
     /// Evicts unlisted credentials and expired values. Returns whether anything changed.
     fn evict(&mut self, wanted: &BTreeSet<CacheKey>, max_stale: Duration) -> bool {
         let previous = self.entries.len();
@@ -172,6 +197,10 @@ impl CredentialSource for VaultSource {
 
     fn cached(&self) -> Vec<Arc<Credential>> {
         self.cache.load().entries.values().filter_map(|known| known.value.clone()).collect()
+    }
+
+    fn certificate_removed(&self) -> &Notify {
+        &self.certificate_removed
     }
 
     fn run_refresh(

@@ -152,7 +152,11 @@ fn call_with_own_tls(node: &Node) -> HttpResponse {
 #[track_caller]
 fn wait_for_detail(node: &Node, path: &str, detail: &str) {
     wait_until(detail, || {
-        let response = call(node, POD_X, path);
+        let mut stream = node.connect_proxy(POD_X);
+        stream.send(get("api.test", path, ""));
+
+        // A removal closes the calls that are in flight.
+        let Ok(response) = read_response(&mut stream) else { return false };
         response.status != 200 && node.egress_record(&response)["detail"] == detail
     });
 }
@@ -359,6 +363,39 @@ fn tunnel_closes_when_certificate_is_unlisted() {
 
     node.expect_record(&[("kind", "close"), ("workload", "x"), ("close", "policy_revoked")]);
     assert_eq!(other.round_trip(REQUEST).text(), B);
+}
+
+#[test]
+fn tunnel_closes_when_certificate_is_removed() {
+    let (node, _server) = start(tcp_rules("bank", ""));
+    let mut link = tunnel(&node);
+    assert_eq!(link.round_trip(REQUEST).text(), STORED);
+
+    // A renewal leaves it open, even when the next bundle arrives.
+    let renewed = issue_cert(&node.ca, "spiffe://bank/second", "client.test");
+    write_secret(node.dir.path(), "bank", &pem(&renewed));
+    wait_until("the new certificate is used", || tunnel(&node).round_trip(REQUEST).text() != STORED);
+    node.publish(&tcp_rules("bank", ""));
+    assert_eq!(link.round_trip(REQUEST).text(), STORED);
+
+    fs::remove_file(node.dir.path().join("secrets/bank")).unwrap();
+    link.wait_closed();
+    node.expect_record(&[("kind", "close"), ("close", "policy_revoked")]);
+}
+
+#[test]
+fn fallback_file_keeps_no_tunnel_open() {
+    let (node, _server) = start(tcp_rules("bank", ""));
+    let own = issue_cert(&node.ca, "spiffe://bank/own", "client.test");
+    fs::create_dir(node.dir.path().join("secrets/t")).unwrap();
+    write_secret(node.dir.path(), "t/bank", &pem(&own));
+    wait_until("the tenant's certificate is used", || tunnel(&node).round_trip(REQUEST).text() != STORED);
+
+    let mut link = tunnel(&node);
+    assert_eq!(link.round_trip(REQUEST).text(), "spiffe://bank/own");
+
+    fs::remove_file(node.dir.path().join("secrets/t/bank")).unwrap();
+    link.wait_closed();
 }
 
 #[test]
