@@ -4,7 +4,7 @@
 //! connection therefore stops after a time slice. It then queues behind the other busy connections of its endpoint, so
 //! that together they delay other endpoints by one slice in each round of the event loop.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::HashMap;
 use std::pin::Pin;
 use std::rc::{Rc, Weak};
@@ -27,6 +27,8 @@ thread_local! {
 /// The time for which one connection may keep working.
 pub(crate) struct TimeSlice {
     ends_at: Cell<Instant>,
+    /// Kept after the first wait, so that later ones allocate nothing.
+    queue: OnceCell<Rc<Mutex<()>>>,
 }
 
 /// The future of [`TimeSlice::limit`].
@@ -37,7 +39,7 @@ pub(crate) struct Limited<'a, F> {
 
 impl TimeSlice {
     pub(crate) fn new() -> Self {
-        Self { ends_at: Cell::new(Instant::now() + SLICE) }
+        Self { ends_at: Cell::new(Instant::now() + SLICE), queue: OnceCell::new() }
     }
 
     /// Starts the slice. Call this whenever the connection's task is polled.
@@ -60,7 +62,7 @@ impl TimeSlice {
             return;
         }
 
-        let queue = uncharged(|| queue_of(pod));
+        let queue = self.queue.get_or_init(|| uncharged(|| queue_of(pod)));
         let _first = queue.lock().await;
         tokio::task::yield_now().await;
         self.restart();

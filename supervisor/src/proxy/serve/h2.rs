@@ -57,6 +57,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 struct Http2Server<'a, S> {
     side: &'a S,
     slice: &'a TimeSlice,
+    /// Whether the connection has used up its time slice, and waits for the next.
+    needs_slice: bool,
     conn: Connection<CountedIo<PrefixedStream>, Bytes>,
     flood_signal: FloodSignal,
     rejected: RejectedStreams,
@@ -100,6 +102,7 @@ pub(super) async fn serve(
     let mut server = Http2Server {
         side,
         slice: &slice,
+        needs_slice: false,
         conn,
         flood_signal,
         rejected,
@@ -141,11 +144,7 @@ fn builder(limits: &HttpLimits) -> Builder {
 impl<'a, S: ProxySide> Http2Server<'a, S> {
     async fn run(&mut self, close_watcher: &mut CloseWatcher) -> ServeOutcome {
         let set_busy = close_watcher.activity();
-        let (side, slice) = (self.side, self.slice);
-        let mut is_busy = false;
         loop {
-            // h2 does not wake its task after `graceful_shutdown`, so each event starts with a new filter.
-            let mut filter = WakeFilter::default();
             tokio::select! {
                 biased;
                 event = close_watcher.next() => match event {
@@ -163,15 +162,29 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
                     ConnectionEvent::PolicyChanged if self.side.is_still_allowed() => self.abort_revoked(),
                     ConnectionEvent::PolicyChanged => return ServeOutcome::new(Reason::PolicyRevoked),
                 },
-                () = slice.renew(&side.spec().pod_uid), if is_busy => is_busy = false,
-                outcome = poll_fn(|cx| {
-                    let outcome = self.poll_streams(&mut filter, cx);
-                    set_busy(!self.open_streams.is_empty());
-                    outcome
-                }), if !is_busy => match outcome {
-                    Some(outcome) => return outcome,
-                    None => is_busy = true,
-                },
+                outcome = self.serve_streams(&set_busy) => return outcome,
+            }
+        }
+    }
+
+    /// Serves streams, one time slice after another, until the connection ends. Cancel safe.
+    async fn serve_streams(&mut self, set_busy: &impl Fn(bool)) -> ServeOutcome {
+        // h2 does not wake its task after `graceful_shutdown`, so each event is followed by a new filter.
+        let mut filter = WakeFilter::default();
+        loop {
+            if self.needs_slice {
+                self.slice.renew(&self.side.spec().pod_uid).await;
+                self.needs_slice = false;
+            }
+
+            let outcome = poll_fn(|cx| {
+                let outcome = self.poll_streams(&mut filter, cx);
+                set_busy(!self.open_streams.is_empty());
+                outcome
+            });
+            match outcome.await {
+                Some(outcome) => return outcome,
+                None => self.needs_slice = true,
             }
         }
     }
