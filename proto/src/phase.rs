@@ -165,6 +165,8 @@ pub enum PhaseReason {
     RouteMissing,
     /// There is no active bundle that contains the workload.
     WaitingForPolicy,
+    /// The other instance has the node agent's address table, and this one does not yet.
+    WaitingForAddresses,
     /// The audit log cannot be written, so every request is denied.
     AuditUnavailable,
     /// The app refused or failed the last health check.

@@ -65,8 +65,6 @@ pub struct Endpoint<G = Guest> {
     pub image_digest: Option<ImageDigest>,
     /// The Unix socket that the pod requested, if any. Informational only: `guest` and the ports determine routing.
     pub delivery: Option<SocketRequest>,
-    /// Whether the guest's relay shows the app the IPv4 address of each client.
-    pub real_addresses: bool,
 }
 
 /// The transport and boot credentials of a guest.
@@ -155,7 +153,6 @@ impl<G> Endpoint<G> {
             limits: self.limits,
             image_digest: self.image_digest,
             delivery: self.delivery,
-            real_addresses: self.real_addresses,
         }
     }
 }

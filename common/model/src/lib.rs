@@ -21,13 +21,13 @@ mod health;
 pub mod host;
 mod launch;
 mod limits;
+mod listed;
 mod loopback;
 mod port;
 mod probe;
 pub mod protocol;
 mod proxies;
 mod read;
-mod replicas;
 pub mod service_account;
 mod settings;
 pub mod spec;
@@ -57,6 +57,7 @@ pub use self::launch::{
 pub use self::limits::{
     Limits, MaxConnectionsError, RESERVED_RELAY_CONNECTIONS, check_max_connections, parse_max_connections,
 };
+pub use self::listed::{ListedPods, PodAddresses};
 pub use self::loopback::LoopbackMap;
 pub use self::port::{
     MAX_PORTS, Port, PortTarget, PortTls, parse_certificate_name, parse_listen_addr, parse_socket_file,
@@ -64,7 +65,6 @@ pub use self::port::{
 pub use self::probe::{MAX_PROBE_SECONDS, MAX_PROBES, PROBE_PORT, Probe, ProbeKind};
 pub use self::proxies::{MAX_TRUSTED_PROXIES, ProxyPeer, TrustedProxy, TrustedProxyError, ingress_controller_headers};
 pub use self::read::read_labels;
-pub use self::replicas::Replicas;
 pub use self::tenant::{Ceiling, CeilingEntry, CeilingTarget, TenantSettings};
 pub use self::workload::{
     DedicatedWorkload, Workload, WorkloadRef, parse_trust_domain, parse_workload_id, spiffe_id, tenant_of,

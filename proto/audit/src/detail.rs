@@ -197,10 +197,12 @@ pub enum DetailCode {
     DnsBadAnswer,
     DnsTimeout,
     DnsNoServer,
-    /// The replica table lists the workload without an address.
+    /// The address table lists the workload without a ready address.
     NoReadyReplica,
     /// The node's configuration has no host service with this name and port.
     NoHostService,
+    /// The node agent has not completed the address table, so an address might be a workload's.
+    NoAddressTable,
     /// The name stands for the local host or a metadata service.
     SpecialName,
     /// Only a wildcard matches a name of this host.

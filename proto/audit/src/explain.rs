@@ -85,7 +85,10 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
         Reason::Connect => String::from("The workload has a grant for this host."),
         Reason::WouldDeny => String::from("No rule allowed this call, but audit mode let it pass."),
         Reason::NoGrant if detail == Some(DetailCode::IpTargetNoCidrRule) => {
-            format!("{workload} had no grant for this address. A grant for a name does not cover its addresses.")
+            format!(
+                "{workload} had no grant for this address. A grant for an external name does not cover its addresses, \
+                 and one for a workload covers those that the node agent lists."
+            )
         }
         Reason::NoGrant if is_inbound => format!("The rules for {workload} did not admit this caller."),
         Reason::NoGrant => format!("{workload} had no grant for this destination."),
@@ -177,6 +180,9 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
         Reason::WrongPeer => {
             String::from("The process that connected to the guest's socket is not the endpoint's VMM or relay.")
         }
+        Reason::EndpointNotReady | Reason::ResolveFailed if detail == Some(DetailCode::NoAddressTable) => {
+            String::from("The node agent had not sent its address table, so the address might be a workload's.")
+        }
         Reason::EndpointNotReady => format!("{workload} is starting or has stopped."),
         Reason::Draining => format!("{workload} was stopping, or its port was removed."),
         Reason::LimitConnections if detail == Some(DetailCode::Handshakes) => {
@@ -208,6 +214,10 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
         Reason::TokenInvalid => String::from("The request's bearer token failed verification."),
         Reason::TokenKeysUnavailable => String::from(
             "The bearer token could not be verified, because its issuer's keys were unavailable or too old.",
+        ),
+        Reason::HandshakeFailed if is_inbound => String::from(
+            "The TLS handshake failed. The client may have sent plaintext, which no rule admits from a workload's \
+             address, or the two sides may have no version or cipher in common.",
         ),
         Reason::HandshakeFailed => {
             String::from("The TLS handshake failed. The two sides may have no version or cipher in common.")
@@ -252,6 +262,9 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
         ),
         Reason::AddressForbidden if detail == Some(DetailCode::OwnListener) => {
             format!("{dest_addr} belongs to a workload.")
+        }
+        Reason::AddressForbidden if detail == Some(DetailCode::NovaPod) => {
+            format!("{dest_addr} belongs to a workload, so only a rule for that workload can reach it.")
         }
         Reason::AddressForbidden if detail == Some(DetailCode::Private) => {
             format!("{dest_host} resolved to the private address {dest_addr}, which its grant does not list.")

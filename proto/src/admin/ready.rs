@@ -140,6 +140,8 @@ pub enum ProblemCode {
     MemoryUnlocked,
     /// No name server or host is configured.
     ResolverMissing,
+    /// The node agent's address table is missing, empty or incomplete.
+    AddressesMissing,
     /// The system's CAs are unusable.
     WebRootsMissing,
     /// A guest has never connected to this instance.

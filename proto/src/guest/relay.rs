@@ -54,7 +54,7 @@ pub struct RelaySettings {
     /// Whether the relay captures the app's TCP, UDP and DNS traffic. Requires TUN support in the guest kernel.
     #[serde(default)]
     pub capture: bool,
-    /// Whether the app sees the real addresses of its clients and of cluster names. Has no effect without `capture`.
+    /// Whether the names of a Kubernetes cluster resolve to their real addresses. Has no effect without `capture`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub real_addresses: bool,
     /// The range to which `capture` resolves host names, from /15 to /20. Defaults to 198.18.0.0/15.

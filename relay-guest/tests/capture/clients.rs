@@ -18,7 +18,6 @@ server = socket.create_server(('', 80))
 fn run(script: &str) -> Node {
     let node = Node::start_with(options());
     let mut guest = CaptureGuest::python(&node, &format!("{PRELUDE}{script}"));
-    guest.0.config["real_addresses"] = json!(true);
     guest.0.config["any_port"] = json!(true);
     guest.0.config["loopback_ports"] = json!([81]);
     guest.run();

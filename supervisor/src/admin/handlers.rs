@@ -114,8 +114,8 @@ fn port(port: &Port) -> String {
 }
 
 fn replicas(state: &AdminState) -> Vec<ReplicasView> {
-    let listed = state.endpoints.replicas().list().into_iter();
-    listed.map(|(workload, ips)| ReplicasView { workload: workload.to_string(), addresses: ips.to_vec() }).collect()
+    let listed = state.endpoints.addresses().replicas().into_iter();
+    listed.map(|(workload, addresses)| ReplicasView { workload, addresses }).collect()
 }
 
 fn connections(state: &AdminState) -> Vec<ConnectionView> {

@@ -48,11 +48,12 @@ pub(super) fn explain_pair(state: &AdminState, pair: &str, revision: Option<&str
     };
 
     pair.map_destination(|caller, host, port, is_udp| {
-        let services = &state.endpoints.services().load();
+        let addresses = &state.endpoints.addresses().load();
+        let local = &state.endpoints.peek();
         let rules = policy.data();
         let caller = &rules.full_name(caller)?;
 
-        let router = Router { services, rules, caller, is_udp };
+        let router = Router { addresses, local, rules, caller, is_udp };
         let route = |port| router.route(host, port).map(|route| (route.host, route.port));
         route(if is_udp { port } else { choose_port(rules, caller, host, port, route) })
     });

@@ -1,5 +1,7 @@
 //! Converts policy decisions and explanations to admin responses.
 
+use std::net::IpAddr;
+
 use nova_audit::{DetailCode, NetworkRecord, Reason, Verdict};
 use nova_engine::decision::Decision;
 use nova_engine::engine::Policy;
@@ -10,6 +12,7 @@ use nova_proto::admin::supervisor::{DecisionView, ExplanationView, RuleView, Tes
 
 use super::AdminState;
 use crate::authz::{CredentialDenial, CredentialDenialReason, check_credential, dry_run};
+use crate::endpoint::owner::AddressOwner;
 
 pub(super) fn decision(policy: &Policy, decision: &Decision) -> DecisionView {
     let verdict = match (decision.allow, decision.would_deny) {
@@ -50,14 +53,48 @@ pub(super) fn effective_decision(
     }
 }
 
-/// Like [`explanation`], but also checks that this node can inject the rule's credential.
+/// Like [`explanation`], but also checks that this node can inject the rule's credential, and that a rule for
+/// addresses applies.
 pub(super) fn effective_explanation(state: &AdminState, policy: &Policy, input: &Input) -> ExplanationView {
     let explained = explanation(policy, input);
     let (decision, denial) = effective_decision(state, policy, input, &dry_run(policy, input));
     let hint = denial.map_or(explained.hint, |denial| {
         format!("rule {} uses credential {}: {}", decision.rule, denial.name, remedy(denial.cause))
     });
+    apply_address_table(state, input, ExplanationView { decision, hint, ..explained })
+}
+
+/// Corrects the explanation of a call without mTLS to or from a workload's address, which the policy does not know.
+fn apply_address_table(state: &AdminState, input: &Input, explained: ExplanationView) -> ExplanationView {
+    let Some(address) = unauthenticated_address(state, input) else { return explained };
+    if matches!(state.endpoints.owner_of(address), None | Some(AddressOwner::Ordinary(_))) {
+        return explained;
+    }
+
+    let (reason, remedy) = match input.host() {
+        Some(_) => (Reason::AddressForbidden, "a rule for its workload covers it if the node agent lists its pod"),
+        None => (Reason::NoClientCert, "the client must present a certificate"),
+    };
+    let hint = format!("{address} is a workload's address, to which no rule for addresses applies; {remedy}");
+
+    let mut decision = explained.decision;
+    if decision.verdict != Verdict::Deny.as_str() {
+        Verdict::Deny.as_str().clone_into(&mut decision.verdict);
+        reason.as_str().clone_into(&mut decision.reason);
+    }
     ExplanationView { decision, hint, ..explained }
+}
+
+/// Returns the address by which the policy knows the other end of a call, unless it knows more.
+fn unauthenticated_address(state: &AdminState, input: &Input) -> Option<IpAddr> {
+    if let Some(host) = input.host() {
+        return host.address();
+    }
+
+    // A client with the address of an endpoint may be a process on the host.
+    let source = input.src_ip()?.parse().ok()?;
+    let is_identified = input.peer_ca().is_some() || input.token().is_some();
+    (!is_identified && state.endpoints.load().by_ip(source).is_none()).then_some(source)
 }
 
 /// Like [`effective_explanation`], but also considers whatever stopped the recorded attempt.

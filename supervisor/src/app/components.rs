@@ -120,7 +120,7 @@ impl ConfigWarnings {
         let resolver = &config.resolver;
         let has_servers = !resolver.servers.is_empty() || resolver.resolv_conf.is_some();
         if !has_servers && resolver.hosts.is_empty() && resolver.hosts_file.is_none() {
-            let warning = "[resolver] has neither servers nor hosts: only local workloads and those in the replica \
+            let warning = "[resolver] has neither servers nor hosts: only local workloads and those in the address \
                            table resolve, and other names fail with 502";
             warnings.push(Problem::new(ProblemCode::ResolverMissing, warning));
         }

@@ -1,5 +1,5 @@
-//! Inputs to load sharing between a node's two instances: whether a peer exists when no node agent reports it, and
-//! whether this instance can record its decisions.
+//! Inputs to load sharing between a node's two instances: whether a peer exists when no node agent reports it, which
+//! instance has the address table, and whether this instance can record its decisions.
 
 use std::path::{Component, Path, PathBuf, absolute};
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use tokio::time::sleep;
 
 use crate::audit::AuditSink;
 use crate::control::ControlHandle;
+use crate::endpoint::table::EndpointTable;
 use crate::net::pair::InstancePair;
 use crate::policy::active::PolicyCell;
 
@@ -25,6 +26,26 @@ pub(super) async fn watch_instance_count(pair: InstancePair, source: PathBuf, co
     while let Some(is_present) = peer.next().await {
         control.endpoint_table().budget().set_has_peer(is_present);
     }
+}
+
+/// Leaves the traffic to the other instance while only that one has the address table of the agent at `socket`.
+///
+/// If neither has it, both serve, so that the size of the table never keeps a pod from starting.
+pub(super) async fn defer_until_addresses(
+    pair: InstancePair,
+    socket: PathBuf,
+    endpoints: Arc<EndpointTable>,
+    policy: Arc<PolicyCell>,
+) {
+    let socket = normalize_lexically(&socket);
+    let mut peer = pair.watch_peer_addresses(&socket).take_until(Box::pin(endpoints.addresses().until_known()));
+    while let Some(peer_has_table) = peer.next().await {
+        policy.set_lags_peer(peer_has_table);
+    }
+
+    drop(peer);
+    policy.set_lags_peer(false);
+    match pair.advertise_addresses(&socket).await {}
 }
 
 /// Makes `file` absolute and removes `..` components without resolving symlinks.

@@ -40,6 +40,7 @@ use nova_identity::{DevCa, IdentityError};
 use nova_proto::ids::PodUid;
 use nova_supervisor_config::{Config, EndpointSource, IdentityConfig, RouteConfig};
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
 use self::components::ShutdownFlag;
 use self::data_plane::NodeDataPlane;
@@ -213,6 +214,8 @@ async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process:
     tokio::spawn(Arc::clone(&components).watch());
     tokio::spawn(TrafficMetrics::new(&shared).merge_periodically());
 
+    let address_handover = start_address_handover(config, &shared, pair.clone());
+
     // All file watchers exist by now, so the node agent's first reload request covers them.
     start_endpoint_source(config, &shared, &control, &feed, pair);
 
@@ -226,6 +229,8 @@ async fn serve(config: &Config, inputs: Inputs, dev_ca: Option<String>, process:
         watchdog::notify_stopping();
         stopping.begin();
         startup_timer.abort();
+        // The other instance must take over even if it has no address table yet.
+        drop(address_handover);
         tracing::info!("shutting down: draining endpoints");
         control.shutdown().await;
     };
@@ -361,6 +366,20 @@ fn start_control(
     tokio::spawn(service);
     tokio::spawn(forward_presence(presence_rx, control.clone()));
     control
+}
+
+/// Awaits the node agent's address table, and tells the other instance about it until the returned set is dropped.
+fn start_address_handover(config: &Config, shared: &SharedState, pair: InstancePair) -> JoinSet<()> {
+    let mut task = JoinSet::new();
+    if let EndpointSource::Control { socket, .. } = &config.endpoints {
+        // Until the agent's first snapshot says otherwise.
+        shared.endpoints.addresses().expect_table();
+
+        let endpoints = Arc::clone(&shared.endpoints);
+        task.spawn(instances::defer_until_addresses(pair, socket.clone(), endpoints, Arc::clone(&shared.policy)));
+    }
+
+    task
 }
 
 fn start_endpoint_source(

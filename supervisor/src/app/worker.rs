@@ -61,7 +61,7 @@ impl SharedState {
         let addressing = Addressing::from_config(&config.routes);
 
         let endpoints = Arc::new(EndpointTable::with_budget(budget));
-        endpoints.services().set_host_services(&config.host_services);
+        endpoints.addresses().set_host_services(&config.host_services);
 
         Ok(Self {
             endpoints,

@@ -17,7 +17,7 @@ use super::event::{AuditEvent, SkippedAddr};
 use super::sink::{AuditSink, next_inline_id};
 use super::span::RecordSpan;
 use crate::endpoint::EndpointSpec;
-use crate::endpoint::services::Route;
+use crate::endpoint::addresses::Route;
 use crate::protocol::message::{Headers, RequestParts};
 use crate::protocol::trace_context::TraceId;
 

@@ -30,7 +30,7 @@ pub(crate) use self::zone::{Answer, Zone};
 use crate::audit::{AuditSink, Entry, Record};
 use crate::conn::{CloseWatcher, ConnectionEvent};
 use crate::credentials::{Credentials, GrantedCredential};
-use crate::endpoint::services::Route;
+use crate::endpoint::addresses::Route;
 use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::limits::memory::uncharged;
 use crate::net::stream::PlaintextProof;

@@ -1,4 +1,4 @@
-//! Maps the name or address of a Kubernetes Service to the host and port that the policy evaluates.
+//! Maps a pod's address, or the name or address of a Kubernetes Service, to the host and port that the policy evaluates.
 //!
 //! | Service | Evaluated as |
 //! |---|---|
@@ -18,13 +18,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use nova_engine::data::{ANY_HOST, EgressTarget, NodeData};
-use nova_model::host::Host;
+use nova_model::host::{Host, HostKind};
 
-use crate::endpoint::services::{Alias, Match, Route, Service, Services};
+use crate::endpoint::addresses::{Addresses, Alias, Match, Route, Service};
+use crate::endpoint::snapshot::Endpoints;
 
-/// A view of the Services and rules of one caller.
+/// A view of the address table and the rules of one caller.
 pub(crate) struct Router<'a> {
-    pub(crate) services: &'a Services,
+    pub(crate) addresses: &'a Addresses,
+    /// This instance's endpoints.
+    pub(crate) local: &'a Endpoints,
     pub(crate) rules: &'a NodeData,
     /// The caller's `tenant/name`, or its [`pod_subject`](nova_engine::data::pod_subject).
     pub(crate) caller: &'a str,
@@ -68,11 +71,11 @@ impl Router<'_> {
     ///
     /// The relay gives every name an address, so a resolver stops at the first entry of its search list.
     pub(crate) fn without_search_domain(&self, host: &Host) -> Option<Host> {
-        let short = self.services.strip_search_domain(self.tenant(), host)?;
+        let short = self.addresses.strip_search_domain(self.tenant(), host)?;
         let exists = |found: &Match| found.pod.as_ref().is_none_or(|pod| found.service.has_pod(pod.as_str()));
         let is_exact =
             |target: &EgressTarget| matches!(target, EgressTarget::External { host: own, .. } if own == host.as_str());
-        let is_known = self.services.find(self.tenant(), host).iter().any(exists) || self.targets(host).any(is_exact);
+        let is_known = self.lookup(host).iter().any(exists) || self.targets(host).any(is_exact);
         (!is_known || self.is_named_by_rule(&short, 0, false)).then_some(short)
     }
 
@@ -81,8 +84,22 @@ impl Router<'_> {
         self.find(host, route.alias.port).iter().any(|found| found.service.name == route.alias.service)
     }
 
+    /// Returns whether entries that are still missing from the address table could decide a call to `host` and `port`.
+    pub(crate) fn needs_table(&self, host: &Host, port: u16) -> bool {
+        if host.address().is_some() {
+            return self.route(host, port).is_none();
+        }
+        if self.addresses.domain().is_none() {
+            return false;
+        }
+
+        // In a cluster, a name that no rule has could be that of a Service.
+        let host = self.without_search_domain(host).unwrap_or_else(|| host.clone());
+        matches!(host.kind(), HostKind::Service { .. }) || !self.has_rule(&host, port)
+    }
+
     pub(super) fn find(&self, host: &Host, port: u16) -> Vec<Match> {
-        let mut matches = self.services.find(self.tenant(), host);
+        let mut matches = self.lookup(host);
         let is_cluster_ip = matches.first().is_some_and(|found| found.pod.is_none());
         if matches.is_empty() || self.is_authenticated_name(host, port) {
             return Vec::new();
@@ -90,25 +107,30 @@ impl Router<'_> {
 
         for found in &mut matches {
             let name = if found.service.is_in(self.tenant()) { found.service.external_name.as_ref() } else { None };
-            let name = name.filter(|name| self.services.is_cluster_name(name));
-            if let Some(next) = name.and_then(|name| self.services.find(self.tenant(), name).pop()) {
+            let name = name.filter(|name| self.addresses.is_cluster_name(name));
+            if let Some(next) = name.and_then(|name| self.lookup(name).pop()) {
                 *found = next;
             }
         }
 
         if self.is_named_by_rule(host, port, is_cluster_ip) {
             // The address of a workload cannot be dialed as it is, so audit mode takes nothing away here.
-            let is_workload = host.address().is_some_and(|address| self.services.pods.is_workload(address));
+            let is_workload = host.address().is_some_and(|address| self.addresses.is_workload(address, self.local));
             let is_audited = is_workload && self.rules.is_in_audit_mode(self.caller);
             matches.retain(|found| is_audited || self.has_workload_rule(found, port));
         }
         matches
     }
 
+    /// Returns what `host` means to the caller, whatever its rules.
+    pub(super) fn lookup(&self, host: &Host) -> Vec<Match> {
+        self.addresses.find(self.tenant(), host, self.local)
+    }
+
     /// Returns whether a rule makes the supervisor verify the server of `host`, which no Service may then replace. A
     /// name such as `example.dev` can mean both a public host and a Service.
     fn is_authenticated_name(&self, host: &Host, port: u16) -> bool {
-        if host.as_str().ends_with(".svc") || self.services.is_cluster_name(host) {
+        if host.as_str().ends_with(".svc") || self.addresses.is_cluster_name(host) {
             return false;
         }
 
@@ -171,7 +193,7 @@ impl Router<'_> {
 
     fn host_service(&self, dialed: &Host, port: u16) -> Option<Route> {
         let address = SocketAddr::new(dialed.address()?, port);
-        let host = &self.services.host_services.iter().find(|service| service.address == address)?.host;
+        let host = &self.addresses.host_services.iter().find(|service| service.address == address)?.host;
         if !self.has_rule(host, port) && self.has_rule(dialed, port) {
             return None;
         }

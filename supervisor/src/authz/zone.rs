@@ -13,7 +13,7 @@ use nova_model::host::{Host, HostKind};
 
 use super::{Decider, Router};
 use crate::endpoint::EndpointSpec;
-use crate::endpoint::services::{Backend, Match, Service, ServicePort};
+use crate::endpoint::addresses::{Backend, Match, Service, ServicePort};
 use crate::protocol::dns::Question;
 
 /// Maximum number of records in an answer, which must fit in 64 KiB.
@@ -61,7 +61,7 @@ impl Zone<'_> {
         let addresses = self.visible_backends(service).flat_map(|backend| backend.addresses(pod.as_ref()));
         let addresses: Vec<_> = addresses.filter_map(ipv4).collect();
         // For a short name, the resolver would go on to the node's search domains, where every name has an address.
-        if addresses.is_empty() && (self.router.services.is_cluster_name(queried) || self.names_absent_member(&host)) {
+        if addresses.is_empty() && (self.router.addresses.is_cluster_name(queried) || self.names_absent_member(&host)) {
             return Some(Answer::NoSuchName);
         }
         Some(a_records(addresses))
@@ -70,7 +70,7 @@ impl Zone<'_> {
     /// Returns the PTR records of `address`.
     pub(crate) fn names(&self, address: IpAddr) -> Answer {
         let mut names = Vec::new();
-        for Match { service, pod } in self.router.services.find(self.router.tenant(), &address.into()) {
+        for Match { service, pod } in self.router.lookup(&address.into()) {
             if pod.is_none() && self.is_visible(&service) {
                 names.push(service.full_name.clone());
             } else if service.is_named() {
@@ -112,28 +112,26 @@ impl Zone<'_> {
     }
 
     fn is_own_name(&self, host: &Host) -> bool {
-        let services = self.router.services;
-        let Some(pod) = services.pods.get(self.caller.pod_uid.as_str()) else { return false };
+        let table = self.router.addresses;
+        let Some(pod) = table.pods.get(self.caller.pod_uid.as_str()) else { return false };
 
         let qualified = format!("{}.{}", pod.dns_name, pod.tenant);
-        let name = services.domain().and_then(|domain| host.as_str().strip_suffix(domain)).unwrap_or(host.as_str());
+        let name = table.domain().and_then(|domain| host.as_str().strip_suffix(domain)).unwrap_or(host.as_str());
         host.as_str() == pod.dns_name || name.strip_suffix(".svc").unwrap_or(name) == qualified
     }
 
     /// Returns whether a name that matches no Service can mean nothing else. The Services of other tenants always seem
     /// to exist, so that a pod cannot list them.
     fn is_missing(&self, host: &Host) -> bool {
-        let services = self.router.services;
-        let Some(domain) = services.domain() else { return false };
+        let table = self.router.addresses;
+        let Some(domain) = table.domain() else { return false };
         if self.router.targets(host).next().is_some() {
             return false;
         }
 
         let own = self.router.tenant();
         match (host.kind(), host.as_str().strip_suffix(domain)) {
-            (HostKind::Workload { name, tenant: None }, _) => {
-                services.pods.workload_addresses(&format!("{name}.{own}.nova")).is_none()
-            }
+            (HostKind::Workload { name, tenant: None }, _) => !table.pods.has_workload(&format!("{name}.{own}.nova")),
             (HostKind::Service { tenant }, _) => tenant == own,
             // The remaining forms result from appending search domains to a missing name.
             _ if host.as_str().contains(&format!(".svc{domain}.")) => true,
@@ -152,7 +150,7 @@ impl Zone<'_> {
             return false;
         }
 
-        let shorter = self.router.services.strip_later_search_domains(host);
+        let shorter = self.router.addresses.strip_later_search_domains(host);
         let names = std::iter::once(host.clone()).chain(shorter);
         names.flat_map(|name| self.router.find(&name, 0)).any(|Match { service, pod }| {
             let is_absent = pod.is_some_and(|pod| !service.has_pod(pod.as_str()));

@@ -12,6 +12,7 @@ use nova_daemon::{error_chain, file_watch};
 use nova_model::DedicatedWorkload;
 use nova_proto::admin::{Problem, ProblemCode};
 use nova_proto::control as proto;
+use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::supervisor_ack::Kind;
 use nova_proto::control::supervisor_control_client::SupervisorControlClient;
 use tokio::sync::{mpsc, watch};
@@ -20,6 +21,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
+use super::addresses::{AddressWriter, TableMarks};
 use super::convert;
 use super::plane::{PolicyView, Timing};
 use super::service::ControlHandle;
@@ -118,8 +120,6 @@ impl AgentClient {
                 .unwrap_or_default(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             bundle_revision: self.policy.revision(),
-            accepts_replicas: true,
-            accepts_services: true,
             accepts_reload: self.feed.is_some(),
         };
 
@@ -160,23 +160,39 @@ impl AgentClient {
         acks: &mpsc::Sender<proto::SupervisorAck>,
         reload_tx: watch::Sender<u64>,
     ) -> Result<Infallible, AgentClientError> {
+        let table = self.control.endpoint_table();
+        let mut addresses = AddressWriter::new(table.addresses());
         let mut validator = StreamValidator::default();
         loop {
             let message = updates.message().await.map_err(|status| AgentClientError::Stream(Box::new(status)))?;
-            let message = message.ok_or(AgentClientError::Closed)?;
+            let mut message = message.ok_or(AgentClientError::Closed)?;
             let revision = message.revision;
-            let is_snapshot = matches!(message.op, Some(proto::endpoint_update::Op::Snapshot(_)));
-            validator.check(revision, is_snapshot)?;
+            let is_first = validator.is_at_start();
+            validator.check(revision, matches!(message.op, Some(Op::Snapshot(_))))?;
             self.control.set_live_slots(message.live_slots);
 
-            if let Some(proto::endpoint_update::Op::Reload(_)) = message.op {
-                reload_tx.send_replace(revision);
-            }
-
-            // Addresses come first, so that the first call of a new endpoint can resolve its callee.
-            if let Some(op) = &message.op {
-                convert::apply_replicas(op, self.control.replicas());
-                convert::apply_services(op, self.control.endpoint_table());
+            match &mut message.op {
+                Some(Op::Snapshot(snapshot)) => {
+                    if is_first {
+                        addresses.set_expects_table(snapshot.sends_addresses);
+                    }
+                    if let Some(cluster) = snapshot.cluster.take() {
+                        table.addresses().set_domains(convert::cluster_domains(cluster));
+                    }
+                    if let Some(node) = &snapshot.node_addresses {
+                        table.set_node_addresses(convert::node_addresses(node));
+                    }
+                }
+                Some(Op::Addresses(update)) => {
+                    let update = std::mem::take(update);
+                    let marks = TableMarks { begins: update.begins_table, ends: update.ends_table };
+                    addresses.apply(marks, move |table| convert::address_changes(update, table)).await;
+                }
+                Some(Op::NodeAddresses(node)) => table.set_node_addresses(convert::node_addresses(node)),
+                Some(Op::Reload(_)) => {
+                    reload_tx.send_replace(revision);
+                }
+                Some(Op::Upsert(_) | Op::Remove(_)) | None => {}
             }
 
             if let Some(update) = convert::update(message, self.instance_info.dedicated.as_ref())? {

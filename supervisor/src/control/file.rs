@@ -4,14 +4,16 @@ use std::path::PathBuf;
 
 use nova_daemon::file_watch::{self, FileWatcher, ReadError};
 use nova_daemon::report::{self, Report};
-use nova_model::{Backend, DEV_TRUST_DOMAIN, DedicatedWorkload, Guest, Placement, Replicas, Table};
+use nova_model::{Backend, DEV_TRUST_DOMAIN, DedicatedWorkload, Guest, ListedPods, Placement, Table};
 use nova_proto::admin::{Problem, ProblemCode};
 use nova_proto::ids::BootToken;
 use nova_proto::phase::PhaseReason;
 
+use super::addresses::{AddressWriter, TableMarks};
 use super::diagnostics::Diagnostics;
 use super::service::ControlHandle;
 use super::update::{EndpointResult, Update};
+use crate::endpoint::addresses::{AddressChanges, Pod};
 use crate::policy::bundles::MAX_BUNDLE_BYTES;
 
 /// An error from loading the endpoints file.
@@ -34,7 +36,7 @@ pub struct FileSource {
 }
 
 impl FileSource {
-    /// Creates a source for `node`. Entries assigned to other nodes only provide replica addresses.
+    /// Creates a source for `node`. Entries assigned to other nodes only provide addresses.
     pub fn new(path: PathBuf, node: String) -> Self {
         Self { path, node, trust_domain: DEV_TRUST_DOMAIN.to_owned(), dedicated: None }
     }
@@ -80,12 +82,12 @@ impl FileSource {
     pub async fn run(self, control: ControlHandle) -> std::convert::Infallible {
         let mut changes = FileWatcher::default();
         let mut last_error = None;
-        let mut assigned = Replicas::new();
+        let mut pods = ListedPods::new();
         loop {
             changes.next(|| file_watch::versions([self.path.clone()])).await;
             match file_watch::read(&self.path, MAX_BUNDLE_BYTES) {
                 Ok(bytes) => {
-                    self.apply(&control, &bytes, &mut assigned).await;
+                    self.apply(&control, &bytes, &mut pods).await;
                     last_error = None;
                 }
                 Err(error) => {
@@ -101,19 +103,17 @@ impl FileSource {
         }
     }
 
-    async fn apply(&self, control: &ControlHandle, bytes: &[u8], assigned: &mut Replicas) {
-        let parsed = self.parse_table(bytes).inspect(|(table, report)| {
-            // The pod of a row that has become invalid is still running.
-            if report.is_empty() {
-                assigned.clear();
-            }
-            table.add_addresses_to(assigned);
+    async fn apply(&self, control: &ControlHandle, bytes: &[u8], pods: &mut ListedPods) {
+        let parsed = self.parse_table(bytes);
 
-            // An invalid row must not freeze the addresses of the others, but an unparsable file changes nothing.
-            if report.is_empty() || !table.endpoints.is_empty() {
-                control.replicas().replace(table.replicas(&self.node), assigned.clone());
-            }
-        });
+        // An invalid row must not freeze the addresses of the others, but an unparsable file changes nothing.
+        if let Ok((table, report)) = &parsed
+            && (report.is_empty() || !table.endpoints.is_empty())
+        {
+            table.list_pods(&self.node, !report.is_empty(), pods);
+            replace_addresses(control, pods).await;
+        }
+
         match parsed.and_then(|(table, report)| self.to_snapshot(table, report)) {
             Ok(update) => {
                 control.apply(update).await;
@@ -130,6 +130,14 @@ impl FileSource {
             file = %self.path.display(), "endpoints file rejected, keeping the previous endpoints:\n{error}"
         );
     }
+}
+
+async fn replace_addresses(control: &ControlHandle, pods: &ListedPods) {
+    let changed_pods = pods.iter().filter_map(|(uid, pod)| Pod::from_listed(uid.as_str(), pod)).collect();
+    let changes = AddressChanges { changed_pods, ..AddressChanges::default() };
+
+    let mut writer = AddressWriter::new(control.endpoint_table().addresses());
+    writer.apply(TableMarks { begins: true, ends: true }, |_| changes).await;
 }
 
 /// Converts a file entry. `own_workload` is set on a dedicated supervisor.

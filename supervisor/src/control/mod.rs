@@ -11,10 +11,12 @@
 //! * `table` implements the rules of the control protocol, without I/O.
 //! * `state_machine` models the lifecycle of one endpoint, also without I/O.
 //! * `service` owns the table and one `driver` task per endpoint, which executes the state machine's actions.
+//! * `addresses` builds the address table from the updates of either source.
 //! * `delivery` rejects endpoints whose app socket this node cannot reach.
 //! * `convert` and `client` are the only modules that use the generated gRPC types.
 //! * `plane` defines the traits through which the driver uses the rest of the supervisor.
 
+mod addresses;
 pub mod client;
 pub mod convert;
 pub(crate) mod delivery;

@@ -111,10 +111,13 @@ pub trait PolicyView: Send + Sync + 'static {
     /// Returns whether this instance can authorize requests, as opposed to denying all of them.
     fn can_authorize(&self) -> bool;
 
+    /// Returns whether the other instance has the address table, and this one does not yet.
+    fn lags_peer(&self) -> bool;
+
     /// Returns the revision of the active bundle, or an empty string if there is none.
     fn revision(&self) -> String;
 
-    /// Returns a receiver that is notified when a bundle is activated or `can_authorize` changes.
+    /// Returns a receiver that is notified when a bundle is activated, or `can_authorize` or `lags_peer` changes.
     fn watch(&self) -> watch::Receiver<u64>;
 
     /// Makes open connections check their permits again.
@@ -128,6 +131,10 @@ impl PolicyView for PolicyCell {
 
     fn can_authorize(&self) -> bool {
         Self::can_decide(self)
+    }
+
+    fn lags_peer(&self) -> bool {
+        Self::lags_peer(self)
     }
 
     fn reauthorize(&self) {

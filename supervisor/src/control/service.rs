@@ -19,7 +19,6 @@ use super::status_queue::{Status, StatusQueue};
 use super::table::{Action, AssignmentTable, pod_uid};
 use super::update::{EndpointKey, Update};
 use crate::endpoint::rejections::EndpointRejection;
-use crate::endpoint::replicas::ReplicaTable;
 use crate::endpoint::table::EndpointTable;
 use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage};
 
@@ -72,10 +71,6 @@ impl ControlHandle {
     /// Sets or clears the endpoint source error shown on the admin socket.
     pub(crate) fn set_source_error(&self, error: Option<Problem>) {
         self.endpoints.rejections().set_source_error(error);
-    }
-
-    pub(crate) fn replicas(&self) -> &ReplicaTable {
-        self.endpoints.replicas()
     }
 
     pub(crate) fn endpoint_table(&self) -> &EndpointTable {

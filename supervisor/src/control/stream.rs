@@ -19,6 +19,11 @@ pub(crate) struct StreamValidator {
 }
 
 impl StreamValidator {
+    /// Returns whether the next update is the stream's first.
+    pub(crate) fn is_at_start(&self) -> bool {
+        self.last.is_none()
+    }
+
     /// Validates the next update, failing if the first is not a snapshot or the revision does not increase.
     pub(crate) fn check(&mut self, revision: u64, is_snapshot: bool) -> Result<(), StreamError> {
         match self.last {

@@ -96,7 +96,7 @@ impl Peer {
 impl Dialer {
     /// Resolves the workload of `permit` again if that is due. A DNS query does not delay the current request.
     pub(super) fn refresh(self: &Rc<Self>, permit: &Permit, caller: &Arc<Endpoint>, destination: &Arc<Destination>) {
-        let version = self.endpoints.replicas().version() + self.endpoints.services().load().version();
+        let version = self.endpoints.addresses().load().version();
         if !destination.addresses.begin_refresh(version) {
             return;
         }

@@ -26,7 +26,7 @@ use super::{
 };
 use crate::audit::Record;
 use crate::authz::Permit;
-use crate::endpoint::services::Route;
+use crate::endpoint::addresses::Route;
 use crate::endpoint::{Endpoint, HandshakeKind};
 use crate::limits::addresses::{Address, AddressSet, REFRESH_INTERVAL};
 use crate::limits::circuit_breaker::{Destination, DestinationPermit, DialAttempt};

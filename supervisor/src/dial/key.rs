@@ -15,7 +15,7 @@ use nova_proto::ids::PodUid;
 use super::parent::NextHop;
 use super::{Dialer, UpstreamProtocol};
 use crate::authz::{GrantedCertificate, Permit};
-use crate::endpoint::services::Alias;
+use crate::endpoint::addresses::Alias;
 use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::net::guest::visible_client;
 
@@ -123,7 +123,7 @@ impl PoolKey {
     ) -> Self {
         let port = connect.input().port().and_then(|name| spec.workload.port(name));
         let target = port.map(|port| port.target.clone());
-        let address = visible_client(spec, from);
+        let address = visible_client(from);
         let destination = Destination::Guest { target, caller: caller.to_owned(), address };
         Self::new(spec, protocol, limits, destination)
     }

@@ -45,7 +45,7 @@ use self::http1_fallback::Http1FallbackCache;
 use crate::audit::Record;
 use crate::authz::Permit;
 use crate::cause::log_cause;
-use crate::endpoint::services::Alias;
+use crate::endpoint::addresses::Alias;
 use crate::endpoint::table::EndpointTable;
 use crate::endpoint::{Endpoint, EndpointSpec, EndpointStage, HandshakeKind};
 use crate::limits::addresses::Address;

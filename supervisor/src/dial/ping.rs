@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use nova_audit::Reason;
 
+use super::service::any_address;
 use super::{Dialer, UpstreamDialError};
 use crate::authz::Permit;
 use crate::cause::log_cause;
@@ -18,6 +19,7 @@ impl Dialer {
         let to = permit.ping().ok_or(UpstreamDialError::new(Reason::NoGrant))?.address;
         self.check_ping_target(IpAddr::V4(to))
             .map_err(|reason| UpstreamDialError::forbidden(reason, IpAddr::V4(to), 0))?;
+        self.wait_for_owners(&[SocketAddr::from((to, 0))], &any_address(0)).await?;
         self.check_ceilings(permit, IpAddr::V4(to), None)?;
         self.ensure_not_workload(SocketAddr::from((to, 0)))?;
 

@@ -37,7 +37,7 @@ impl Dialer {
         let targets: Vec<_> = policy.data().targets_for(permit.input().subject(), host).map(|(_, it)| it).collect();
 
         // The cluster's DNS server would list the Services of other tenants.
-        let is_internal = self.endpoints.services().load().domain().is_some_and(|own| host.as_str().ends_with(own));
+        let is_internal = self.endpoints.addresses().load().domain().is_some_and(|own| host.as_str().ends_with(own));
         let is_private = PRIVATE_DOMAINS.iter().any(|domain| host.as_str().ends_with(domain));
         let is_any_public_host = targets.is_empty() && host.kind() == HostKind::Public && !is_internal && !is_private;
 

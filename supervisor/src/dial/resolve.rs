@@ -9,7 +9,7 @@ use nova_engine::data::EgressTarget;
 use nova_model::State;
 use nova_model::host::{Host, HostKind};
 use nova_model::ssrf_guard::{DestinationKind, ForbiddenReason};
-use nova_proto::ids::{SpiffeId, WorkloadKey};
+use nova_proto::ids::SpiffeId;
 use nova_supervisor_config::FakeIpPolicy;
 
 use super::happy_eyeballs::{interleave_families, shuffle};
@@ -125,6 +125,7 @@ impl Dialer {
 
         let checked = self.resolve_addresses(host, port, target, caller, sources, canonical).await?;
         if !matches!(target, EgressTarget::Workload { .. }) {
+            self.wait_for_owners(&checked.allowed, target).await?;
             checked.allowed.iter().try_for_each(|addr| self.check_in_cluster(permit, *addr))?;
         }
         Ok(checked)
@@ -235,7 +236,7 @@ impl Dialer {
         Ok(())
     }
 
-    /// Resolves a workload by static names, the replica table, its Services, DNS, and then this node's endpoints.
+    /// Resolves a workload by static names, its listed pods, its Services, DNS, and then this node's endpoints.
     async fn lookup_workload(
         &self,
         name: &str,
@@ -253,10 +254,18 @@ impl Dialer {
             return self.local_addresses(workload).ok_or(no_name);
         }
 
-        if let Some(listed) = workload_key(name).and_then(|key| self.endpoints.replicas().get(&key)) {
+        let table = self.endpoints.addresses();
+        if table.is_awaited() {
+            if let Some(local) = self.local_addresses(workload) {
+                return Ok(local);
+            }
+            table.wait_for_table().await;
+        }
+
+        if let Some(listed) = table.load().pods.replicas(name) {
             return self.ready_addresses(workload, &listed);
         }
-        if let Some(listed) = self.endpoints.services().load().workload_addresses(name) {
+        if let Some(listed) = table.load().cluster_addresses(name) {
             return shuffled(listed);
         }
 
@@ -418,12 +427,6 @@ impl Dialer {
         let is_own = self.endpoints.is_node_address(address) || outbound::is_local(address).unwrap_or(true);
         if is_own { Err(ForbiddenReason::OwnAddress) } else { Ok(()) }
     }
-}
-
-/// Parses `<workload>.<tenant>.nova`.
-fn workload_key(name: &str) -> Option<WorkloadKey> {
-    let (workload, tenant) = name.strip_suffix(".nova")?.rsplit_once('.')?;
-    Some(WorkloadKey { tenant: tenant.parse().ok()?, name: workload.parse().ok()? })
 }
 
 /// Shuffles the ready addresses that the node agent has listed. Fails if there are none.

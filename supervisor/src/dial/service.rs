@@ -12,19 +12,21 @@ use super::happy_eyeballs::shuffle;
 use super::resolve::{CheckedAddrs, SourceAddrs};
 use super::{Dialer, UpstreamDialError};
 use crate::authz::Permit;
+use crate::endpoint::addresses::{Route, Service};
 use crate::endpoint::owner::AddressOwner;
-use crate::endpoint::services::{Route, Service};
 use crate::net::outbound;
 
 const NO_READY_REPLICA: UpstreamDialError =
     UpstreamDialError::from_detail(Reason::ResolveFailed, DetailCode::NoReadyReplica);
+const NO_ADDRESS_TABLE: UpstreamDialError =
+    UpstreamDialError::from_detail(Reason::ResolveFailed, DetailCode::NoAddressTable);
 
 impl Dialer {
     /// Returns the address that the operator has given a host service.
     pub(super) fn resolve_host_service(&self, host: &Host, port: u16) -> Result<CheckedAddrs, UpstreamDialError> {
-        let services = self.endpoints.services().load();
+        let table = self.endpoints.addresses().load();
         let service =
-            services.host_services.iter().find(|service| service.host == *host && service.address.port() == port);
+            table.host_services.iter().find(|service| service.host == *host && service.address.port() == port);
         let addr =
             service.ok_or(UpstreamDialError::from_detail(Reason::ResolveFailed, DetailCode::NoHostService))?.address;
 
@@ -69,7 +71,8 @@ impl Dialer {
         target: &EgressTarget,
         sources: SourceAddrs,
     ) -> Result<CheckedAddrs, UpstreamDialError> {
-        let service = self.endpoints.services().load().current(route).ok_or(NO_READY_REPLICA)?;
+        let service =
+            self.endpoints.addresses().load().current(route, &self.endpoints.peek()).ok_or(NO_READY_REPLICA)?;
         let is_limited = permit.is_audit_only() || permit.ceilings().is_some();
         if is_limited && route.is_outside() && service.is_in(permit.tenant()) {
             return self.resolve_own_service(permit, &service, route, target, sources);
@@ -117,9 +120,9 @@ impl Dialer {
         port: Option<u16>,
     ) -> Result<(), UpstreamDialError> {
         let translated = self.guard.translate(ip);
-        let services = self.endpoints.services().load();
+        let table = self.endpoints.addresses().load();
         let owner = self.endpoints.owner_of(translated);
-        let tenant = services.cluster_ip_tenant(translated).or_else(|| owner.as_ref().map(AddressOwner::tenant));
+        let tenant = table.cluster_ip_tenant(translated).or_else(|| owner.as_ref()?.tenant());
 
         if permit.is_within_ceilings(translated, port, tenant) {
             return Ok(());
@@ -211,6 +214,23 @@ impl Dialer {
         Ok(checked)
     }
 
+    /// Waits for the first address table if it decides whether `addrs` may be used without mTLS. Fails without it.
+    ///
+    /// A named host with public addresses does not wait, so that a slow node agent does not stop calls to the internet.
+    pub(super) async fn wait_for_owners(
+        &self,
+        addrs: &[SocketAddr],
+        target: &EgressTarget,
+    ) -> Result<(), UpstreamDialError> {
+        let is_by_address = matches!(target, EgressTarget::Cidr { .. });
+        let Some(addr) = addrs.iter().find(|addr| is_by_address || self.is_internal(addr.ip())) else { return Ok(()) };
+
+        if self.endpoints.addresses().wait_for_table().await {
+            return Ok(());
+        }
+        Err(UpstreamDialError { addr: Some(*addr), ..NO_ADDRESS_TABLE })
+    }
+
     /// Keeps plaintext away from workloads.
     pub(super) fn ensure_not_workload(&self, addr: SocketAddr) -> Result<(), UpstreamDialError> {
         if self.leads_to_workload(addr.ip()) {
@@ -222,13 +242,16 @@ impl Dialer {
     fn leads_to_workload(&self, ip: IpAddr) -> bool {
         let ip = self.guard.translate(ip);
         match self.endpoints.owner_of(ip) {
-            Some(AddressOwner::Workload { .. }) => true,
+            Some(AddressOwner::Workload { .. } | AddressOwner::UnlistedWorkload) => true,
             // Another node's claim to a public address blocks nothing.
-            Some(AddressOwner::ReportedWorkload { .. }) => {
-                Host::from(ip).kind() == HostKind::Private || self.guard.is_lab(ip)
-            }
+            Some(AddressOwner::ReportedWorkload { .. }) => self.is_internal(ip),
             Some(AddressOwner::Ordinary(_)) | None => false,
         }
+    }
+
+    fn is_internal(&self, ip: IpAddr) -> bool {
+        let ip = self.guard.translate(ip);
+        Host::from(ip).kind() == HostKind::Private || self.guard.is_lab(ip)
     }
 
     fn is_own_listener(&self, addr: SocketAddr) -> bool {

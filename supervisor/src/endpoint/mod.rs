@@ -1,17 +1,17 @@
 //! The live state of an endpoint, which is one pod of a workload.
 
+pub mod addresses;
 mod admission;
 pub(crate) mod bandwidth;
 mod handshake_stats;
+mod map;
 pub(crate) mod owner;
 pub mod port;
 mod probe_queue;
 pub(crate) mod quota;
 pub(crate) mod rejections;
-pub(crate) mod replicas;
 mod report;
-pub(crate) mod services;
-mod shards;
+pub mod snapshot;
 pub mod table;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

@@ -9,8 +9,9 @@ use nova_daemon::metrics::MetricsSnapshot;
 use nova_proto::admin::{Problem, ProblemCode};
 use nova_proto::phase::Phase;
 
-use super::Endpoint;
+use super::addresses::TableState;
 use super::table::EndpointTable;
+use super::{Endpoint, EndpointStage};
 
 /// Maximum endpoints listed individually in warnings. The rest are only counted.
 const MAX_LISTED_ENDPOINTS: usize = 20;
@@ -31,7 +32,8 @@ impl Component for EndpointTable {
             warnings.push(Problem::new(ProblemCode::EndpointStatus, message));
         }
 
-        warnings.extend(self.rejections().source_error());
+        // A source that is unreachable or invalid explains why its addresses are missing.
+        warnings.extend(self.rejections().source_error().or_else(|| address_warning(self)));
         let rejected = rejected_count(self);
         if rejected > 0 {
             let message = format!("rejected endpoints: {rejected}; run `endpoints` for the reasons");
@@ -70,6 +72,31 @@ impl Component for EndpointTable {
         let help = "Endpoints whose latest update was rejected.";
         metrics.gauge("nova_endpoints_rejected", help, &[], rejected_count(self) as u64);
     }
+}
+
+fn address_warning(table: &EndpointTable) -> Option<Problem> {
+    let addresses = table.addresses().load();
+    let is_empty = addresses.pods.is_empty() && addresses.subnets.is_empty();
+
+    // A node without pods may have nothing to list.
+    let has_pods = table.load().iter().any(|endpoint| endpoint.stage() == EndpointStage::Serving);
+
+    let message = match addresses.state {
+        TableState::Complete if addresses.subnets.is_incomplete => {
+            "the node agent sent an invalid subnet, so `cidr` rules reach and admit its workloads without mTLS; \
+             the supervisor's log names it"
+        }
+        TableState::Complete if !(is_empty && has_pods) => return None,
+        TableState::Awaited => {
+            "the node agent has not completed its address table, so decisions by address wait and then fail; \
+             check the agent's log"
+        }
+        TableState::Absent | TableState::Complete => {
+            "the node agent sends neither addresses nor subnets, so `cidr` rules reach and admit the workloads of \
+             other nodes without mTLS; make it send an address table"
+        }
+    };
+    Some(Problem::new(ProblemCode::AddressesMissing, message))
 }
 
 fn rejected_count(table: &EndpointTable) -> usize {

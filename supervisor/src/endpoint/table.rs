@@ -3,74 +3,22 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, Guard};
 use nova_proto::ids::PodUid;
 use tokio::sync::watch;
 
 use super::Endpoint;
+use super::addresses::AddressTable;
 use super::rejections::EndpointRejections;
-use super::replicas::ReplicaTable;
-use super::services::ServiceTable;
-use super::shards::ShardedMap;
+use super::snapshot::Endpoints;
 use crate::limits::budget::ConnectionBudget;
-
-/// An immutable snapshot of all endpoints.
-#[derive(Default, Clone)]
-pub struct Endpoints {
-    by_pod: ShardedMap<PodUid, Arc<Endpoint>>,
-    /// Addresses are fixed within a generation, so spec updates never invalidate this index.
-    by_ip: ShardedMap<IpAddr, Arc<Endpoint>>,
-}
-
-impl Endpoints {
-    pub fn get(&self, pod: &PodUid) -> Option<&Arc<Endpoint>> {
-        self.by_pod.get(pod)
-    }
-
-    pub(crate) fn by_ip(&self, ip: IpAddr) -> Option<&Arc<Endpoint>> {
-        self.by_ip.get(&ip)
-    }
-
-    /// Iterates over all endpoints in arbitrary order.
-    pub fn iter(&self) -> impl Iterator<Item = &Arc<Endpoint>> {
-        self.by_pod.values()
-    }
-
-    pub fn len(&self) -> usize {
-        self.by_pod.values().count()
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.by_pod.values().next().is_none()
-    }
-
-    fn insert(&mut self, endpoint: &Arc<Endpoint>) {
-        let spec = endpoint.spec();
-        self.remove(&spec.pod_uid);
-        self.by_pod.insert(spec.pod_uid.clone(), Arc::clone(endpoint));
-        for ip in spec.ips() {
-            self.by_ip.insert(ip, Arc::clone(endpoint));
-        }
-    }
-
-    fn remove(&mut self, pod: &PodUid) {
-        let Some(removed) = self.by_pod.remove(pod) else { return };
-        for ip in removed.spec().ips() {
-            // The address may since have been reassigned to another pod.
-            if self.by_ip.get(&ip).is_some_and(|owner| Arc::ptr_eq(owner, &removed)) {
-                self.by_ip.remove(&ip);
-            }
-        }
-    }
-}
 
 /// The current endpoints and the state they share.
 pub struct EndpointTable {
     current: ArcSwap<Endpoints>,
     budget: Arc<ConnectionBudget>,
     rejections: EndpointRejections,
-    replicas: ReplicaTable,
-    services: ServiceTable,
+    addresses: AddressTable,
     node_addresses: ArcSwap<Vec<IpAddr>>,
     is_synced: watch::Sender<bool>,
 }
@@ -88,8 +36,7 @@ impl EndpointTable {
             current: ArcSwap::default(),
             budget,
             rejections: EndpointRejections::default(),
-            replicas: ReplicaTable::default(),
-            services: ServiceTable::default(),
+            addresses: AddressTable::default(),
             node_addresses: ArcSwap::default(),
             is_synced: watch::Sender::default(),
         }
@@ -103,12 +50,8 @@ impl EndpointTable {
         &self.rejections
     }
 
-    pub fn replicas(&self) -> &ReplicaTable {
-        &self.replicas
-    }
-
-    pub(crate) fn services(&self) -> &ServiceTable {
-        &self.services
+    pub fn addresses(&self) -> &AddressTable {
+        &self.addresses
     }
 
     /// Returns whether the node agent lists `address` as the node's own, in another network namespace.
@@ -133,6 +76,11 @@ impl EndpointTable {
 
     pub fn load(&self) -> Arc<Endpoints> {
         self.current.load_full()
+    }
+
+    /// Like [`Self::load`], but avoids the shared reference count. Use this on the request path.
+    pub(crate) fn peek(&self) -> Guard<Arc<Endpoints>> {
+        self.current.load()
     }
 
     /// Adds an endpoint, replacing any with the same pod UID.
@@ -198,7 +146,6 @@ pub(crate) mod tests {
             limits: Limits::default(),
             image_digest: None,
             delivery: None,
-            real_addresses: false,
             is_terminating: false,
             probes: Vec::new(),
         })

@@ -116,7 +116,7 @@ impl AppConnector {
             }
         };
 
-        let client = visible_client(endpoint, client);
+        let client = visible_client(client);
         let (kind, target) = match target {
             PortTarget::Tcp(port) => (HelloKind::Tcp, TcpTarget { port: *port, client }.to_string()),
             PortTarget::Socket(file) => (HelloKind::Socket, file.clone()),
@@ -160,11 +160,11 @@ impl AppConnector {
     }
 }
 
-/// Returns the address of `client` that the endpoint's relay is told, if any.
-pub(crate) fn visible_client(endpoint: &EndpointSpec, client: Option<SocketAddr>) -> Option<Ipv4Addr> {
+/// Returns the address of `client` that a relay is told, if any. A guest with capture shows it to the app.
+pub(crate) fn visible_client(client: Option<SocketAddr>) -> Option<Ipv4Addr> {
     match client?.ip().to_canonical() {
-        IpAddr::V4(address) if endpoint.real_addresses => Some(address),
-        _ => None,
+        IpAddr::V4(address) => Some(address),
+        IpAddr::V6(_) => None,
     }
 }
 

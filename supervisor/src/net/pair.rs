@@ -8,6 +8,8 @@
 //! The same mechanism advertises which instance serves an on-node app's outbound calls, which arrive on a shared
 //! socket, and which instance holds an app's credentials. In these two cases the peer only probes the socket.
 //!
+//! An instance also advertises that it has the address table, so that a peer without one leaves the traffic to it.
+//!
 //! Two instances with the same endpoints file or control socket stay connected for as long as both run, in case no
 //! node agent reports their number.
 
@@ -66,6 +68,17 @@ impl InstancePair {
         }
     }
 
+    /// Advertises that this instance has the address table of the agent at `control` until the future is dropped.
+    pub(crate) async fn advertise_addresses(self, control: &Path) -> Infallible {
+        hold_socket(self.addresses_socket(control, self.slot)).await
+    }
+
+    /// Yields `true` when the peer instance has the address table of the agent at `control`, and `false` when it exits.
+    pub(crate) fn watch_peer_addresses(&self, control: &Path) -> BoxStream<'static, bool> {
+        let socket = self.addresses_socket(control, self.slot ^ 1);
+        watch_connection(move || connect_to_peer(socket.clone()))
+    }
+
     /// Advertises that this instance serves outbound calls from the app at `ip` until the future is dropped.
     pub(crate) async fn advertise_egress(self, ip: IpAddr) -> Infallible {
         hold_socket(self.socket_path("calls", &ip, self.slot)).await
@@ -84,6 +97,10 @@ impl InstancePair {
     /// Returns whether the peer instance holds the credentials for the app at `ip`.
     pub(crate) async fn peer_has_credentials(&self, ip: IpAddr) -> bool {
         is_listening(self.socket_path("credentials", &ip, self.slot ^ 1)).await
+    }
+
+    fn addresses_socket(&self, control: &Path, slot: u8) -> SocketPath {
+        self.socket_path("addresses", &short_hash(control.as_os_str().as_encoded_bytes()), slot)
     }
 
     fn socket_path(&self, role: &str, subject: &impl Display, slot: u8) -> SocketPath {

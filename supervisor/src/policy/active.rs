@@ -15,6 +15,7 @@ pub struct PolicyCell {
     active: ArcSwapOption<Policy>,
     /// Whether the audit log is unwritable, so that decisions cannot be recorded.
     audit_unavailable: AtomicBool,
+    lags_peer: AtomicBool,
     changed: watch::Sender<u64>,
 }
 
@@ -56,6 +57,7 @@ impl PolicyCell {
         let is_known = || self.load().is_some_and(|policy| policy.has_workload(&spec.workload.key().to_string()));
         let defers_to_peer = *endpoint.defers_to_peer.borrow();
         self.can_decide()
+            && !self.lags_peer()
             && (endpoint.share.is_sole_instance() || is_known())
             && (!defers_to_peer || endpoint.svid.current().is_some())
             && !*endpoint.peer_has_credentials.borrow()
@@ -76,7 +78,18 @@ impl PolicyCell {
         }
     }
 
-    /// Subscribes to policy activations and to changes of `PolicyCell::can_decide`.
+    /// Returns whether the peer instance has the address table, and this one does not yet. Traffic then stays there.
+    pub(crate) fn lags_peer(&self) -> bool {
+        self.lags_peer.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_lags_peer(&self, lags_peer: bool) {
+        if self.lags_peer.swap(lags_peer, Ordering::Relaxed) != lags_peer {
+            self.changed.send_modify(|count| *count += 1);
+        }
+    }
+
+    /// Subscribes to policy activations and to changes of `PolicyCell::can_decide` and `PolicyCell::lags_peer`.
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }

@@ -237,6 +237,10 @@ impl PolicyView for FakePolicy {
         self.1.load(Ordering::SeqCst)
     }
 
+    fn lags_peer(&self) -> bool {
+        false
+    }
+
     fn can_authorize(&self) -> bool {
         true
     }

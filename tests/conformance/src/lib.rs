@@ -7,8 +7,8 @@
 //! The checker does not create pods. The user places, restarts and removes them during the run, and any rule that was
 //! never exercised is reported as such.
 
+mod addresses;
 mod check;
-mod replicas;
 mod responses;
 mod rules;
 mod simulator;
@@ -83,6 +83,8 @@ pub struct ConformanceReport {
     /// Whether no rule was violated and, with `--complete`, every rule was exercised.
     pub ok: bool,
     pub rules: Vec<Verdict>,
+    /// Omissions that break no rule, but weaken the supervisors. Each says what to do.
+    pub warnings: Vec<&'static str>,
 }
 
 /// Runs the conformance check and prints the report.
@@ -95,13 +97,16 @@ pub async fn run(options: &ConformOptions) -> anyhow::Result<ExitCode> {
 
 /// Runs the conformance check and returns the report. Fails if the agent is unreachable.
 pub async fn check_agent(options: &ConformOptions) -> anyhow::Result<ConformanceReport> {
-    let rules = Simulator::new(options).run().await?;
+    let checker = Simulator::new(options).run().await?;
+    let rules = checker.results.verdicts();
+    let warnings = Vec::from_iter(checker.addresses.warning());
+
     let is_failure = |verdict: &Verdict| match verdict.outcome {
         Outcome::Passed => false,
         Outcome::Failed => true,
         Outcome::NotExercised => options.complete,
     };
-    Ok(ConformanceReport { ok: !rules.iter().any(is_failure), rules })
+    Ok(ConformanceReport { ok: !rules.iter().any(is_failure), rules, warnings })
 }
 
 fn render_table(report: &ConformanceReport) -> String {
@@ -113,5 +118,12 @@ fn render_table(report: &ConformanceReport) -> String {
         };
         [outcome, verdict.title, verdict.observed.as_str(), verdict.remedy].map(str::to_owned)
     };
-    terminal::table(["verdict", "rule", "observed", "remedy"], report.rules.iter().map(row).collect(), "no rules")
+    let rows = report.rules.iter().map(row).collect();
+    let mut text = terminal::table(["verdict", "rule", "observed", "remedy"], rows, "no rules");
+
+    for warning in &report.warnings {
+        text.push_str(&textwrap::fill(&format!("warning: {warning}"), 80));
+        text.push('\n');
+    }
+    text
 }

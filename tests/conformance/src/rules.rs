@@ -17,7 +17,7 @@ pub enum Rule {
     LiveSlots,
     NoDuplicates,
     ValidEndpoints,
-    ValidReplicas,
+    ValidAddresses,
     EndpointIsolation,
     ReadyAfterHealthy,
     StateMonotonic,
@@ -72,9 +72,10 @@ impl Rule {
                 "correct the field; a supervisor would respond REJECTED with this reason",
                 PLACE_POD,
             ),
-            Self::ValidReplicas => (
-                "replica addresses are valid and were requested",
-                "send `tenant/name` with IP addresses, and send a ReplicaUpdate only if the hello sets accepts_replicas",
+            Self::ValidAddresses => (
+                "the address table is announced and valid",
+                "set sends_addresses in the snapshot, and begins_table and ends_table around the whole table; correct \
+                 any entry that is named",
                 "connect",
             ),
             Self::EndpointIsolation => (

@@ -10,7 +10,6 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::check::Checker;
 use crate::responses;
-use crate::rules::Verdict;
 use crate::stream::{StreamEvent, SyncStream};
 use crate::view::Expectations;
 use crate::{ConformOptions, Scenario};
@@ -77,7 +76,7 @@ impl<'a> Simulator<'a> {
     }
 
     /// Runs until the time limit, or until the result is known. Fails if the first connection cannot be made.
-    pub(crate) async fn run(mut self) -> anyhow::Result<Vec<Verdict>> {
+    pub(crate) async fn run(mut self) -> anyhow::Result<Checker> {
         let deadline = self.start + Duration::from_secs(self.options.seconds);
         self.connect(0).await?;
         eprintln!("connected; place a pod, and leave it unchanged while the scenarios run");
@@ -100,7 +99,7 @@ impl<'a> Simulator<'a> {
             self.checker.on_disconnect(slot, None);
         }
 
-        Ok(self.checker.results.verdicts())
+        Ok(self.checker)
     }
 
     fn is_finished(&self) -> bool {

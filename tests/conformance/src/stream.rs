@@ -14,7 +14,6 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::ConformOptions;
-use crate::replicas::accepts_replicas;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum message size in bytes, the same as the supervisor's.
@@ -63,8 +62,6 @@ impl SyncStream {
             dedicated_workload: options.dedicated.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             bundle_revision: String::new(),
-            accepts_replicas: accepts_replicas(slot),
-            accepts_services: false,
             accepts_reload: false,
         };
         acks.send(SupervisorAck { kind: Some(Kind::Hello(hello)) }).await?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use nova_agent::control::generation::changed_immutable_field;
 use nova_agent::control::table::is_served_by;
 use nova_proto::control::endpoint_update::Op;
-use nova_proto::control::{Endpoint, EndpointKey, EndpointUpdate, Phase, Replicas, State};
+use nova_proto::control::{Endpoint, EndpointKey, EndpointUpdate, Phase, State};
 use nova_proto::phase::PhaseReason;
 use nova_supervisor::control::convert;
 
@@ -55,8 +55,6 @@ pub(crate) struct SlotView {
     revision: Option<u64>,
     epoch: u64,
     live_slots: u32,
-    /// The replica addresses in the last snapshot, or `None` if they have changed since.
-    replicas: Option<[Vec<Replicas>; 2]>,
     pods: BTreeMap<String, TrackedEndpoint>,
     /// The latest generation and boot token of each pod.
     boots: BTreeMap<String, (u64, Vec<u8>)>,
@@ -116,7 +114,6 @@ impl SlotView {
         match op {
             Some(Op::Snapshot(snapshot)) => {
                 let is_same_table = self.epoch == *epoch;
-                let replicas = self.replicas.replace([snapshot.replicas.clone(), snapshot.assigned.clone()]);
                 if self.revision.is_none() {
                     self.apply_first_snapshot(&snapshot.endpoints, is_same_table, cx);
                     // A newly connected supervisor reports a status for every endpoint.
@@ -124,7 +121,6 @@ impl SlotView {
                 } else {
                     self.apply_snapshot(&snapshot.endpoints, cx, &mut delta);
                     let is_same = is_same_table && self.live_slots == live_slots && delta == EndpointDelta::default();
-                    let is_same = is_same && replicas == self.replicas;
                     let violation = is_same.then(|| "received a snapshot without changes".to_owned());
                     cx.results.record(Rule::NoDuplicates, violation);
                 }
@@ -136,8 +132,7 @@ impl SlotView {
                 self.endpoint(endpoint, false, cx, &mut delta);
             }
             Some(Op::Remove(key)) => self.remove(key, cx, &mut delta),
-            Some(Op::Replicas(_)) => self.replicas = None,
-            Some(Op::Services(_) | Op::NodeAddresses(_) | Op::Reload(_)) => {}
+            Some(Op::Addresses(_) | Op::NodeAddresses(_) | Op::Reload(_)) => {}
             None => cx.results.record(Rule::ValidEndpoints, Some(format!("revision {revision} has no operation"))),
         }
 

@@ -95,7 +95,6 @@ pub(super) fn placement(c: &mut Checker, spec: PodSpec, trust_domain: &str, posi
         limits,
         image_digest,
         delivery: None,
-        real_addresses: false,
     };
     Some(Placement { endpoint, node, backend, boot_token, dedicated, launch, socket, position, spec })
 }

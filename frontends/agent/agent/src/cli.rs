@@ -166,7 +166,8 @@ pub struct RunOptions {
     pub placements: Option<PathBuf>,
     /// Workload table of all nodes [default: the placements file]
     ///
-    /// Supervisors resolve workloads by its ready rows instead of by DNS. It is reloaded when it changes.
+    /// Supervisors take its addresses for those of workloads, and resolve workloads by its ready rows instead of by
+    /// DNS. It is reloaded when it changes.
     #[arg(long, value_name = "FILE", requires = "node")]
     pub workloads: Option<PathBuf>,
     /// Socket for supervisors, in a directory not writable by others

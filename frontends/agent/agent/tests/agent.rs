@@ -306,22 +306,22 @@ fn rejects_second_agent_in_run_dir() {
 
 #[tokio::test]
 async fn publishes_addresses_of_other_nodes() {
-    use nova_proto::control::Hello;
-    use nova_proto::control::supervisor_ack::Kind;
-    use nova_testkit::node::fake_agent::{replica_entry, replicas};
+    use nova_proto::control::{AddressUpdate, Pod};
+    use nova_testkit::node::fake_agent::{address_table, listed_pod};
 
     let remote = |ip: &str| placement("a", ip, "").replace("tenant: t", "tenant: t\n    node: node-2");
     let agent = Agent::start(&remote("10.64.4.21"), &["--node", "node-1"]);
-    let hello = Kind::Hello(Hello { accepts_replicas: true, ..Hello::default() });
-    let mut supervisor = crate::common::MockSupervisor::connect_with(&agent.path("control.sock"), hello).await.unwrap();
+    let mut supervisor = crate::common::MockSupervisor::connect(&agent.path("control.sock"), 0).await;
     let Some(Op::Snapshot(snapshot)) = supervisor.next().await.op else { panic!("expected a snapshot") };
-    assert_eq!((snapshot.endpoints, snapshot.replicas), (vec![], vec![replica_entry("t/a", &["10.64.4.21"])]));
-    agent.write_placements(&(remote("10.64.4.22") + &placement("invalid", "nowhere", "")));
+    assert!(snapshot.sends_addresses && snapshot.endpoints.is_empty(), "{snapshot:?}");
 
-    // The invalid row might be that of the old address, which therefore stays assigned.
-    let Some(Op::Replicas(update)) = supervisor.next().await.op else { panic!("expected the assigned addresses") };
-    assert_eq!(update.assigned, [replica_entry("t/a", &["10.64.4.21", "10.64.4.22"])]);
-    assert_eq!(supervisor.next().await.op, Some(replicas(&[("t/a", &["10.64.4.22"])])));
+    let table = supervisor.next_addresses().await;
+    let pod = |ip| Pod { uid: table.upsert_pods[0].uid.clone(), ..listed_pod("t/a", ip) };
+    assert_eq!(table, address_table(vec![pod("10.64.4.21")]));
+
+    agent.write_placements(&(remote("10.64.4.22") + &placement("invalid", "nowhere", "")));
+    let moved = AddressUpdate { upsert_pods: vec![pod("10.64.4.22")], ..AddressUpdate::default() };
+    assert_eq!(supervisor.next_addresses().await, moved);
 }
 
 #[test]

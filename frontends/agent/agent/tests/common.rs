@@ -15,7 +15,9 @@ use nova_agent::pods::{Phase as PodPhase, PodStatus};
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::supervisor_ack::Kind;
 use nova_proto::control::supervisor_control_client::SupervisorControlClient;
-use nova_proto::control::{Endpoint, EndpointStatus, EndpointUpdate, Hello, Phase, State, SupervisorAck};
+use nova_proto::control::{
+    AddressUpdate, Applied, Endpoint, EndpointStatus, EndpointUpdate, Hello, Phase, State, SupervisorAck,
+};
 use nova_testkit::programs::write_script;
 use nova_testkit::{TIMEOUT, wait_for};
 use serde::de::DeserializeOwned;
@@ -245,7 +247,26 @@ impl MockSupervisor {
         Ok(Self { acks, updates: updates.into_inner() })
     }
 
+    /// Returns the next update that is not one of the address table.
     pub async fn try_next(&mut self) -> Result<EndpointUpdate, tonic::Status> {
+        loop {
+            let update = self.receive().await?;
+            if !matches!(update.op, Some(Op::Addresses(_))) {
+                return Ok(update);
+            }
+        }
+    }
+
+    /// Returns the next update, which must be one of the address table, and acknowledges it.
+    pub async fn next_addresses(&mut self) -> AddressUpdate {
+        let EndpointUpdate { op, revision, .. } = self.receive().await.unwrap();
+        let Some(Op::Addresses(update)) = op else { panic!("expected addresses, got {op:?}") };
+
+        self.acks.send(SupervisorAck { kind: Some(Kind::Applied(Applied { revision })) }).await.unwrap();
+        update
+    }
+
+    async fn receive(&mut self) -> Result<EndpointUpdate, tonic::Status> {
         let update = tokio::time::timeout(TIMEOUT, self.updates.message()).await.unwrap();
         update.map(|update| update.unwrap())
     }

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use anyhow::Context as _;
-use nova_agent::control::table::ClusterDomains;
 use nova_kube_api::node_config::{NodeConfigSpec, NodeConfigStatus};
+use nova_proto::control::ClusterDomains;
 use nova_supervisor_config::PartialConfig;
 use tokio::sync::watch;
 
@@ -122,7 +122,8 @@ impl ClusterDns {
 
         let addresses = Self::values(resolv_conf, "nameserver");
         let servers = addresses.iter().filter_map(|address| address.parse().ok()).collect();
-        let domains = ClusterDomains { cluster: cluster.to_owned(), node: search.iter().skip(3).cloned().collect() };
+        let domains =
+            ClusterDomains { domain: cluster.to_owned(), search_domains: search.iter().skip(3).cloned().collect() };
         Ok(Self { servers, domains })
     }
 
@@ -171,7 +172,8 @@ mod tests {
     #[test]
     fn reads_cluster_dns_from_resolv_conf() {
         let text = "search svc.svc.k8s.example svc.k8s.example k8s.example Corp.example.\nnameserver 10.96.0.10\n";
-        let domains = ClusterDomains { cluster: "k8s.example".to_owned(), node: vec!["corp.example".to_owned()] };
+        let domains =
+            ClusterDomains { domain: "k8s.example".to_owned(), search_domains: vec!["corp.example".to_owned()] };
         let expected = ClusterDns { servers: vec![[10, 96, 0, 10].into()], domains };
         assert_eq!(ClusterDns::parse(text).unwrap(), expected);
         assert!(ClusterDns::parse("nameserver 192.0.2.1\nsearch example.com\n").is_err());

@@ -199,6 +199,9 @@ fn recorded_obstacle(policy: &Policy, input: &Input, decision: &Decision, record
              in rule {rule}",
             ipnet::IpNet::from(address)
         )),
+        (Some(Reason::AddressForbidden), Some(DetailCode::NovaPod), _) => {
+            deny("the address is a workload's, which only a rule for that workload and port reaches".to_owned())
+        }
         (Some(Reason::AddressForbidden), ..) => {
             deny(format!("the address is of a kind that no rule can allow ({detail}); check the name's DNS records"))
         }

@@ -29,9 +29,9 @@ pub(in crate::relay) struct ClientNat {
 }
 
 impl ClientNat {
-    /// Returns `None` unless the guest shows real addresses.
+    /// Returns `None` unless the guest has capture.
     pub(in crate::relay) fn new(config: &RelayConfig) -> Option<Self> {
-        if !config.settings.capture || !config.settings.real_addresses {
+        if !config.settings.capture {
             return None;
         }
 

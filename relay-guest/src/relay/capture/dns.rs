@@ -53,7 +53,7 @@ type Answers = Result<Vec<Record>, ResponseCode>;
 #[derive(Debug)]
 pub struct NameServer {
     pub(super) names: NameTable,
-    /// Set if the guest has real addresses.
+    /// Set if the guest resolves cluster names.
     cluster: Option<ClusterCache>,
 }
 

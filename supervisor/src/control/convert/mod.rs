@@ -3,9 +3,8 @@
 //! Messages are destructured exhaustively, so a new protocol field fails to compile until it is handled here. The
 //! domain types validate their own values, and this module assigns a reason code to each error.
 
+mod addresses;
 mod port;
-mod replicas;
-mod services;
 #[cfg(test)]
 mod tests;
 
@@ -25,8 +24,8 @@ use nova_proto::phase::PhaseReason;
 use nova_proto::uds::{SocketFile, SocketRequest};
 use serde_json::Value;
 
-pub(super) use self::replicas::apply_replicas;
-pub(super) use self::services::apply_services;
+pub use self::addresses::address_error;
+pub(super) use self::addresses::{address_changes, cluster_domains, node_addresses};
 use super::diagnostics::Diagnostics;
 use super::stream::StreamError;
 use super::update::{EndpointError, EndpointKey, EndpointResult, Update};
@@ -46,8 +45,8 @@ pub fn update(
     let proto::EndpointUpdate { op, revision, epoch, live_slots: _ } = message;
     Ok(Some(match op {
         None => return Err(StreamError::NoOperation(revision)),
-        Some(Op::Replicas(_) | Op::Services(_) | Op::NodeAddresses(_) | Op::Reload(_)) => return Ok(None),
-        Some(Op::Snapshot(proto::Snapshot { endpoints, replicas: _, assigned: _, services: _, node_addresses: _ })) => {
+        Some(Op::Addresses(_) | Op::NodeAddresses(_) | Op::Reload(_)) => return Ok(None),
+        Some(Op::Snapshot(proto::Snapshot { endpoints, node_addresses: _, sends_addresses: _, cluster: _ })) => {
             Update::Snapshot {
                 epoch,
                 rows: endpoints.into_iter().map(|message| endpoint(message, dedicated)).collect(),
@@ -96,7 +95,6 @@ fn convert(message: proto::Endpoint, diagnostics: &mut Diagnostics) -> Option<En
         drain_timeout_ms,
         policy_ref: _, // SERVING always waits until the bundle contains the workload
         image_digest,
-        real_addresses,
         probes,
         terminating,
     } = message;
@@ -141,7 +139,6 @@ fn convert(message: proto::Endpoint, diagnostics: &mut Diagnostics) -> Option<En
         limits,
         image_digest: image_digest?,
         delivery: self::delivery(&delivery),
-        real_addresses,
     })
 }
 

@@ -66,7 +66,7 @@ impl EndpointTask {
             let now = self.now();
             if matches!(event, Event::Policy) {
                 // Most bundles concern other workloads, and must not cost every endpoint a health check.
-                if now.is_in_policy == reconciled.is_in_policy && now.can_authorize == reconciled.can_authorize {
+                if now.has_same_policy(&reconciled) {
                     continue;
                 }
                 reconciled = now;
@@ -86,6 +86,7 @@ impl EndpointTask {
             has_svid: self.endpoint.svid.current().is_some(),
             is_in_policy: self.services.policy.has_workload(&self.endpoint.spec()),
             can_authorize: self.services.policy.can_authorize(),
+            lags_peer: self.services.policy.lags_peer(),
             open_connections: self.endpoint.open_connections(),
             is_idle: self.endpoint.is_idle(),
         }

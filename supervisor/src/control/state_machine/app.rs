@@ -229,6 +229,11 @@ impl AppMonitor {
                      ready` for details";
                 (self.blocked_phase(), PhaseReason::AuditUnavailable, message)
             }
+            HealthState::Healthy if now.lags_peer => (
+                self.blocked_phase(),
+                PhaseReason::WaitingForAddresses,
+                "only the other instance has the node agent's address table",
+            ),
             HealthState::Healthy if spec.state == nova_model::State::Pending => {
                 (Phase::Healthy, PhaseReason::WaitingForReady, "waiting for READY")
             }

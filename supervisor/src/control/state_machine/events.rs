@@ -127,9 +127,20 @@ pub(crate) struct Conditions {
     pub is_in_policy: bool,
     /// Whether this instance can authorize requests, as opposed to denying all of them.
     pub can_authorize: bool,
+    /// Whether the other instance has the address table, and this one does not yet.
+    pub lags_peer: bool,
     pub open_connections: usize,
     /// Whether no connections are open or about to be counted.
     pub is_idle: bool,
+}
+
+impl Conditions {
+    /// Returns whether the conditions that [`Event::Policy`] announces are the same as in `other`.
+    pub(crate) fn has_same_policy(&self, other: &Self) -> bool {
+        self.is_in_policy == other.is_in_policy
+            && self.can_authorize == other.can_authorize
+            && self.lags_peer == other.lags_peer
+    }
 }
 
 /// An effect for the driver to execute.

@@ -125,7 +125,9 @@ impl Dialer {
         }
 
         if host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok() {
-            self.resolve_addresses(host, port, target, caller, sources, &mut None).await?;
+            let literal = self.resolve_addresses(host, port, target, caller, sources, &mut None).await?.allowed;
+            self.wait_for_owners(&literal, target).await?;
+            literal.into_iter().try_for_each(|addr| self.ensure_not_workload(addr))?;
         } else {
             Self::check_proxied_name(parent.name(), host, target, caller).await?;
         }

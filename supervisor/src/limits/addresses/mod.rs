@@ -56,7 +56,7 @@ struct SetState {
     cursor: usize,
     /// When the workload was last resolved. `None` for an external host.
     refreshed_at: Option<Instant>,
-    /// Version of the replica table at the last refresh.
+    /// Version of the address table at the last refresh.
     version: u64,
     is_refreshing: bool,
 }
@@ -172,7 +172,7 @@ impl AddressSet {
     }
 
     /// Returns whether the caller should resolve the workload again, in which case it must call
-    /// [`AddressSet::end_refresh`]. `version` is that of the replica table.
+    /// [`AddressSet::end_refresh`]. `version` is that of the address table.
     pub(crate) fn begin_refresh(&self, version: u64) -> bool {
         let mut state = lock(&self.state);
         let is_due = state.refreshed_at.is_some_and(|at| state.version != version || at.elapsed() >= REFRESH_INTERVAL);

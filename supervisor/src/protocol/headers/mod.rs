@@ -48,9 +48,20 @@ pub fn strip_request_headers(headers: &mut impl Headers) {
 
 /// Like [`strip_request_headers`], but keeps the identity headers in `trusted`, in that exact spelling only.
 pub(crate) fn strip_request_headers_except(headers: &mut impl Headers, trusted: &[HeaderName]) {
+    strip_hop_headers(headers, trusted);
+    strip_identity_headers(headers, trusted);
+}
+
+/// Removes the identity and forwarding headers, except those in `trusted`.
+pub(crate) fn strip_identity_headers(headers: &mut impl Headers, trusted: &[HeaderName]) {
+    headers.unset_if(|name| is_identity(name) && !is_listed(name, trusted));
+}
+
+/// Removes the hop-by-hop and proxy headers of a request, except those in `trusted`.
+pub(crate) fn strip_hop_headers(headers: &mut impl Headers, trusted: &[HeaderName]) {
     let wants_trailers = wants_trailers(headers);
     strip_connection(headers, trusted);
-    headers.unset_if(|name| (is_identity(name) || is_proxy_header(name)) && !is_listed(name, trusted));
+    headers.unset_if(|name| is_proxy_header(name) && !is_listed(name, trusted));
 
     // `Expect` is handled per hop, because an app that rejects the body without reading it could parse it as the next
     // request. It is set again where no body is sent after a rejection.

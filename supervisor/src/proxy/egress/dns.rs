@@ -40,6 +40,11 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: Stream) {
     };
 
     guest.wait_for_audit_budget().await;
+    if query.address_question().is_some() {
+        // Only the pods of a cluster ask for addresses, and any name could be a Service's.
+        guest.egress.dialer.endpoints().addresses().wait_for_table().await;
+    }
+
     if let Some(answer) = query_zone(&guest, &query) {
         guest.mark_active();
         return respond(&guest, stream, &zone_response(&query, answer), Reason::Done).await;
@@ -72,10 +77,14 @@ pub(super) async fn serve(guest: Rc<GuestConnection>, mut stream: Stream) {
     respond(&guest, stream, &response, reason).await;
 }
 
-/// Returns `None` outside a cluster, and for a query that must be passed on.
+/// Returns `None` outside a cluster, before its Services are known, and for a query that must be passed on.
 fn query_zone(guest: &GuestConnection, query: &GuestQuery) -> Option<Answer> {
+    if guest.awaits_addresses() {
+        return None;
+    }
+
     guest.with_router(false, |router| {
-        router.services.domain()?;
+        router.addresses.domain()?;
 
         let zone = Zone { router, decider: &guest.egress.decider, caller: &guest.spec };
         match query.address_question() {

@@ -86,6 +86,9 @@ async fn open<'g>(
         return Err(Reason::BadDestination);
     };
 
+    guest.wait_for_addresses(&host, port, true).await;
+    guest.require_addresses(&host, port, true, record)?;
+
     let host = guest.without_search_domain(host);
     let route = guest.route(&host, port, true, record);
     let (host, port) = authorized(route.as_deref(), &host, port);

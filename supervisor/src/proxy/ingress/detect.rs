@@ -91,6 +91,11 @@ impl<'a> Detector<'a> {
             return self.port.mode;
         }
 
+        if !self.ingress.dialer.endpoints().addresses().wait_for_table().await {
+            // It is refused unless it presents a certificate.
+            return if opening == Some(Opening::Tls) { self.port.mode } else { Mode::Tcp };
+        }
+
         self.wait_for_pod().await;
         match (self.peer(), opening) {
             (None, _) => Mode::Mtls,
@@ -116,13 +121,16 @@ impl<'a> Detector<'a> {
 
     /// Returns whether a rule for ordinary pods might admit the client once the node agent has listed it.
     fn may_be_new_pod(&self) -> bool {
-        let services = self.ingress.dialer.endpoints().services();
-        self.admitted.pods && services.load().may_be_new_pod(self.source.ip) && !self.is_admitted()
+        let addresses = self.ingress.dialer.endpoints().addresses();
+        self.admitted.pods
+            && addresses.load().may_be_new_pod(self.source.ip)
+            && self.peer().is_some()
+            && !self.is_admitted()
     }
 
     async fn wait_for_pod(&self) {
         if self.may_be_new_pod() {
-            self.ingress.dialer.endpoints().services().wait_for_pod(self.source.ip, NEW_POD_TIMEOUT).await;
+            self.ingress.dialer.endpoints().addresses().wait_for_pod(self.source.ip, NEW_POD_TIMEOUT).await;
         }
     }
 

@@ -224,8 +224,14 @@ impl Ingress {
         peer_addr: SocketAddr,
     ) {
         let port = &open_port.spec;
-        let source = ClientSource::new(self, &conn.spec, port, peer_addr);
         let authenticated = conn.caller.identity.as_deref().map(policy_peer);
+        if authenticated.is_none() && !self.dialer.endpoints().addresses().wait_for_table().await {
+            conn.record.deny(Reason::EndpointNotReady);
+            conn.record.set_detail(DetailCode::NoAddressTable);
+            return client.refuse(Reason::EndpointNotReady).await;
+        }
+
+        let source = ClientSource::new(self, &conn.spec, port, peer_addr);
         let Some(peer) = authenticated.or_else(|| source.peer(self.dialer.endpoints())) else {
             conn.record.deny(Reason::NoClientCert);
             Box::pin(unused::review_denial(&mut conn, port.protocol, &client.stream)).await;

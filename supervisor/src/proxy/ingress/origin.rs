@@ -8,7 +8,7 @@ use nova_model::{ProxyPeer, TrustedProxy};
 use nova_proto::ids::SpiffeId;
 
 use crate::conn::Caller;
-use crate::endpoint::services::Pods;
+use crate::endpoint::addresses::Pods;
 use crate::protocol::headers::XFF;
 use crate::protocol::message::Headers;
 

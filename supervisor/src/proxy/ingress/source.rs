@@ -46,7 +46,7 @@ impl ClientSource {
 
         // Linux gives a process on the host the local address that it connects to. A workload cannot dial its own
         // address without mTLS. In a cluster, the host is in another network namespace.
-        let is_cluster = ingress.dialer.endpoints().services().load().domain().is_some();
+        let is_cluster = ingress.dialer.endpoints().addresses().load().domain().is_some();
         let is_host_process = !is_cluster && spec.ips().any(|own| own == ip);
 
         Self { ip, is_outside: is_published || is_host_process }
@@ -64,7 +64,9 @@ impl ClientSource {
         }
 
         match endpoints.owner_of(self.ip) {
-            Some(AddressOwner::Workload { .. } | AddressOwner::ReportedWorkload { .. }) => None,
+            Some(
+                AddressOwner::Workload { .. } | AddressOwner::ReportedWorkload { .. } | AddressOwner::UnlistedWorkload,
+            ) => None,
             Some(AddressOwner::Ordinary(pod)) => Some(Peer::Pod(pod)),
             None => Some(Peer::Anonymous),
         }
@@ -88,7 +90,7 @@ impl PodWatcher {
     /// Resolves once a rule of the port selects the pod as it was admitted, but not as it is now.
     pub(super) async fn until_deselected(mut self) {
         loop {
-            let pods_changed = self.dialer.endpoints().services().changed();
+            let pods_changed = self.dialer.endpoints().addresses().changed();
             if self.is_deselected() {
                 return;
             }

@@ -120,7 +120,7 @@ impl<'a, S: ProxySide> DirectServer<'a, S> {
     async fn exchange(&self, head: RequestHead) -> io::Result<()> {
         let side = self.side;
         let pending = UnservedGuard::new(side, self.call, &head.method);
-        side.audit().throttle(side.spec(), side.client_addr(), head.uri.path()).await;
+        super::wait_for_turn(side, &head.method, &head.uri, &head.fields).await;
         pending.disarm();
 
         let is_head = head.method == Method::HEAD;

@@ -320,7 +320,7 @@ pub(super) async fn handle_request<S: ProxySide>(
     pending: UnservedGuard<'_, S>,
     inserts: &InsertQueue,
 ) -> Result<Response<ResponseBody>, NoResponseError> {
-    side.audit().throttle(side.spec(), side.client_addr(), request.uri().path()).await;
+    super::wait_for_turn(side, request.method(), request.uri(), request.headers()).await;
     pending.disarm();
 
     if request.method() == Method::CONNECT

@@ -51,7 +51,7 @@ use crate::limits::dial_queue::Ticket;
 use crate::limits::flow::Flow;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::policy::active::PolicyCell;
-use crate::protocol::message::{Message, RequestParts};
+use crate::protocol::message::{Headers, Message, RequestParts};
 use crate::proxy::copy::{self, ForwardRequest, SwitchedUpstream};
 
 pub(crate) use self::authority::{AuthorityCache, ParsedAuthority};
@@ -116,6 +116,16 @@ pub(crate) trait ProxySide {
         false
     }
 
+    /// Returns whether a request must pass [`Self::wait_for_addresses`] before it is prepared.
+    fn awaits_addresses(&self, _method: &Method) -> bool {
+        false
+    }
+
+    /// Waits briefly for the first address table, if the destination in `uri` or the `Host` header depends on it.
+    fn wait_for_addresses(&self, _uri: &Uri, _host: Option<&[u8]>) -> impl Future<Output = ()> {
+        std::future::ready(())
+    }
+
     /// Opens the audit record for a request that has not been parsed yet.
     fn new_record(&self) -> Record;
 
@@ -167,6 +177,15 @@ pub(crate) trait ProxySide {
     /// Resolves when something that the permit depends on, such as a bearer token, expires.
     fn until_expired(&self, _: &Permit) -> impl Future<Output = Reason> {
         std::future::pending()
+    }
+}
+
+/// Waits until a request can be decided: for the audit log's budget, and for the first address table.
+async fn wait_for_turn(side: &impl ProxySide, method: &Method, uri: &Uri, headers: &impl Headers) {
+    side.audit().throttle(side.spec(), side.client_addr(), uri.path()).await;
+
+    if side.awaits_addresses(method) {
+        Box::pin(side.wait_for_addresses(uri, headers.value_of(http::header::HOST))).await;
     }
 }
 

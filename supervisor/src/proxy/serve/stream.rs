@@ -41,7 +41,7 @@ pub(super) async fn serve<S: ProxySide>(
         let _ = timeout(side.limits().request_head.head_timeout, request.body_mut().wait_for_start()).await;
     }
 
-    side.audit().throttle(side.spec(), side.client_addr(), request.uri().path()).await;
+    super::wait_for_turn(side, request.method(), request.uri(), request.headers()).await;
     pending.disarm();
 
     // Checked again, because a head can grow a thousandfold when it is rebuilt, and all streams may have been waiting.

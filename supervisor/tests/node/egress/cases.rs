@@ -49,7 +49,7 @@ pub(crate) fn all_cases(mode: EgressMode, target: Target) -> Vec<Case> {
     cases.extend(escaped_slash_cases(target));
     cases.extend(method_override_cases());
     cases.extend(header_cases(mode));
-    cases.extend(destination_cases(mode));
+    cases.extend(destination_cases(mode, target));
     cases.extend(upgrade_cases(mode));
     cases.extend(framing_cases(mode));
     cases
@@ -189,12 +189,14 @@ fn header_cases(mode: EgressMode) -> Vec<Case> {
 }
 
 /// Requests whose `Host` differs from the target. The destination must have a single source.
-fn destination_cases(mode: EgressMode) -> Vec<Case> {
-    let host_mismatch = || match mode {
+fn destination_cases(mode: EgressMode, target: Target) -> Vec<Case> {
+    let host_mismatch = |name: &str| match mode {
         // The request target determines the destination, and `Host` is rewritten to match.
         EgressMode::AbsoluteForm | EgressMode::Socket => forwarded(&["GET /v1/orders/1"]),
         // `:authority` is the request target, so a different value is a different destination.
         EgressMode::SocketH2 => Outcome::Denied(403, "no_grant"),
+        // The tunnel determines the destination, and a workload may be behind a reverse proxy.
+        _ if matches!(target, Target::Workload) => forwarded(&["GET /v1/orders/1", &format!("host: {name}\r\n")]),
         EgressMode::ConnectPlaintext
         | EgressMode::ConnectH2
         | EgressMode::Socks5
@@ -206,7 +208,7 @@ fn destination_cases(mode: EgressMode) -> Vec<Case> {
     };
 
     let names = ["evil.test", "evil.test:8080", "plain.test:1", "10.0.0.1"];
-    names.map(|name| case(name, TestRequest { host: Some(name), ..get(ORDER_PATH) }, host_mismatch())).into()
+    names.map(|name| case(name, TestRequest { host: Some(name), ..get(ORDER_PATH) }, host_mismatch(name))).into()
 }
 
 fn upgrade_cases(mode: EgressMode) -> Vec<Case> {

@@ -83,7 +83,8 @@ fn check_case(fixture: &Fixture, mode: EgressMode, target: Target, case: &Case) 
 fn assert_forwarded(context: &str, expected_parts: &[String], request: &str) {
     // The supervisor itself adds `Connection: close` when the server might not read the body.
     let lower = request.to_ascii_lowercase().replace("\r\nconnection: close\r\n", "\r\n");
-    assert!(!lower.contains("evil"), "{context}: {request}");
+    let expects_evil = expected_parts.iter().any(|part| part.contains("evil"));
+    assert!(expects_evil || !lower.contains("evil"), "{context}: {request}");
     assert_eq!(lower.matches("\r\nhost: ").count(), 1, "{context}: {request}");
 
     for stripped in ["upgrade:", "http2-settings:", "proxy-", "keep-alive:", "connection:"] {

@@ -218,7 +218,7 @@ fn routes_through_default_parent() {
     assert!(parent.heads()[0].starts_with("CONNECT unknown.test:8080 HTTP/1.1\r\n"), "{:?}", parent.heads());
 
     // The SSRF guard still applies to IP literals.
-    let own_listener = format!("CONNECT {}:8443 HTTP/1.1\r\nHost: x\r\n\r\n", node.ip(21));
+    let own_listener = format!("CONNECT {}:8443 HTTP/1.1\r\nHost: x\r\n\r\n", node.ip(31));
     let response = node.send_egress(&own_listener);
     assert_eq!(response.status, 403, "{response:?}");
     assert_fields(&node.egress_record(&response), &[("reason", "address_forbidden")]);

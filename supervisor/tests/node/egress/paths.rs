@@ -474,7 +474,7 @@ rules:
 
 #[test]
 fn blocks_own_listeners_by_alias_or_ip() {
-    // Even in lab mode, the node's listeners are reachable only by their workload's name.
+    // Even in lab mode, the node's listeners are reachable only under a rule for their workload. `b` has none.
     let rules = "
 rules:
   - id: to-alias
@@ -487,7 +487,7 @@ rules:
 
     let hosts = vec![("alias.test".to_owned(), "NET.21".to_owned())];
     let node = Node::start_with(NodeOptions { rules: rules.to_owned(), hosts, ..NodeOptions::default() });
-    for host in ["alias.test".to_owned(), node.ip(21)] {
+    for host in ["alias.test".to_owned(), node.ip(31)] {
         let response = node.send_egress(format!("CONNECT {host}:8443 HTTP/1.1\r\nHost: x\r\n\r\n"));
         assert_eq!(response.status, 403, "{host}: {response:?}");
     }

@@ -91,11 +91,10 @@ fn grpc_message(reply: &H2Response) -> String {
 #[test]
 fn explains_grpc_authority_mismatch() {
     let node = Node::start();
-    let dependency = || node.guest(POD_X).dial(2, boot_token(POD_X), "service-a.t.nova:8443");
 
     // The default of gRPC clients over a Unix socket, followed by likely manual attempts.
-    for authority in ["localhost", "egress.sock", "service-a.t.nova:1"] {
-        let reply = grpc_call(dependency(), authority);
+    for authority in ["localhost", "egress.sock", "plain.test:1"] {
+        let reply = grpc_call(node.open_tunnel(POD_X, "plain.test:8080"), authority);
         assert_eq!(reply.get("grpc-status"), Some("3"), "{reply:?}");
         let message = grpc_message(&reply);
         assert!(message.contains("authority"), "{message}");
@@ -104,8 +103,9 @@ fn explains_grpc_authority_mismatch() {
 
     node.expect_records(3, &[("reason", "bad_destination"), ("detail", "authority_mismatch")]);
 
-    // With the correct authority, the call reaches the policy.
-    assert_eq!(grpc_call(dependency(), "service-a.t.nova").get("grpc-status"), Some("7"));
+    // A workload takes any authority, so only its rule denies this call.
+    let dependency = node.guest(POD_X).dial(2, boot_token(POD_X), "service-a.t.nova:8443");
+    assert_eq!(grpc_call(dependency, "localhost").get("grpc-status"), Some("7"));
     node.expect_record(&[("reason", "l7_mismatch")]);
 }
 

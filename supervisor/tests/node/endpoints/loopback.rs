@@ -103,12 +103,21 @@ fn denies_nominal_and_loopback_addresses() {
         |options: NodeOptions, (name, ip): &(&str, &str)| options.with_host(&format!("{name}.example.test"), ip);
     let node = Node::start_with(hosts.iter().fold(options(free_port()), with_host));
     for host in
-        ["10.77.0.21", "10.77.0.99", "a.example.test", "free.example.test", "nat64.example.test", "lo.example.test"]
+        ["10.77.0.31", "10.77.0.99", "a.example.test", "free.example.test", "nat64.example.test", "lo.example.test"]
     {
         let response = node.connect_proxy(POD_X).round_trip(format!("CONNECT {host}:8443 HTTP/1.1\r\nHost: x\r\n\r\n"));
         let detail = if host.starts_with("lo") { "loopback" } else { "own_listener" };
         assert_fields(&node.egress_record(&response), &[("reason", "address_forbidden"), ("detail", detail)]);
     }
+}
+
+#[test]
+fn calls_workload_by_nominal_address() {
+    let node = Node::start_with(options(free_port()));
+
+    let response = node.send_egress("GET http://10.77.0.21:8443/ HTTP/1.1\r\nHost: 10.77.0.21:8443\r\n\r\n");
+    assert_eq!(response.status, 200);
+    node.expect_record(&[("direction", "egress"), ("rule", "x-to-a"), ("dest_host", "service-a.t.nova")]);
 }
 
 #[test]

@@ -80,7 +80,7 @@ fn is_closed(presence: &mut UnixStream) -> bool {
 
 /// Returns whether the instance closes a presence connection immediately. The relay prefers instances that keep one
 /// open for 200 ms.
-fn rejects_guest(node: &Node, port: u32) -> bool {
+pub(crate) fn rejects_guest(node: &Node, port: u32) -> bool {
     open_presence(node, port).is_some_and(|mut presence| is_closed(&mut presence))
 }
 

@@ -1,7 +1,7 @@
 //! Two supervisor instances on one node. Clients and apps never retry, so every reset is visible to the test.
 
 mod admin;
-mod failover;
+pub(crate) mod failover;
 mod support;
 
 use std::sync::Arc;

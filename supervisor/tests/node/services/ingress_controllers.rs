@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::net::TcpStream;
 
-use nova_proto::control::{Pod, ServiceUpdate};
+use nova_proto::control::{AddressUpdate, Pod};
 use nova_testkit::{HTTPS_PORT, NodeOptions, POD_A, dial, header, read_response};
 
 use super::{Fixture, ORDER};
@@ -19,7 +19,7 @@ fn pod(fixture: &Fixture, uid: &str, n: u8, headers: &[&str]) -> Pod {
 }
 
 fn upsert(fixture: &mut Fixture, pod: Pod) {
-    fixture.update(ServiceUpdate { upsert_pods: vec![pod], ..ServiceUpdate::default() });
+    fixture.update(AddressUpdate { upsert_pods: vec![pod], ..AddressUpdate::default() });
 }
 
 fn connect(fixture: &Fixture, n: u8) -> TcpStream {
@@ -55,7 +55,7 @@ fn trust_ends_with_pod() {
     assert!(is_trusted(&fixture, &mut client, "a"));
     assert!(!is_trusted(&fixture, &mut connect(&fixture, 121), "a"));
 
-    fixture.update(ServiceUpdate { remove_pods: vec!["proxy".into()], ..ServiceUpdate::default() });
+    fixture.update(AddressUpdate { remove_pods: vec!["proxy".into()], ..AddressUpdate::default() });
     assert!(!is_trusted(&fixture, &mut client, "a"));
 }
 

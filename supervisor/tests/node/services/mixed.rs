@@ -4,10 +4,10 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use nova_proto::control::endpoint_update::Op;
-use nova_proto::control::{Pod, ReplicaUpdate, ServiceUpdate};
+use nova_proto::control::{AddressUpdate, Pod};
 use nova_testkit::metrics::get_from;
 use nova_testkit::namespaces::enter_netns_with_loopback;
-use nova_testkit::node::fake_agent::replica_entry;
+use nova_testkit::node::fake_agent::{address_table, listed_pod};
 use nova_testkit::{
     HTTPS_PORT, NodeOptions, POD_A, RAW_PORT, Upstream, client_hello, decision_input, dial, read_response_with,
     serve_echo,
@@ -107,8 +107,7 @@ fn relabel(fixture: &mut Fixture, labels: &[(&str, &str)]) {
 
     let remove_pods = vec![pod.uid.clone()];
     let upsert_pods = if labels.is_empty() { Vec::new() } else { vec![pod] };
-    let update = ServiceUpdate { domain: "k8s.test".into(), remove_pods, upsert_pods, ..ServiceUpdate::default() };
-    fixture.send(Op::Services(update));
+    fixture.update(AddressUpdate { remove_pods, upsert_pods, ..AddressUpdate::default() });
 }
 
 #[test]
@@ -146,9 +145,8 @@ fn workload_gains_no_outside_rule() {
 #[test]
 fn replica_gains_no_outside_rule() {
     let mut fixture = start();
-    let upsert = vec![replica_entry("u/ready", &[&fixture.node.ip(100)])];
-    let assigned = vec![replica_entry("u/pending", &[&fixture.node.ip(101)])];
-    fixture.send(Op::Replicas(ReplicaUpdate { upsert, assigned, remove: Vec::new() }));
+    let pending = Pod { ready: Some(false), ..listed_pod("u/pending", &fixture.node.ip(101)) };
+    fixture.send(Op::Addresses(address_table(vec![listed_pod("u/ready", &fixture.node.ip(100)), pending])));
 
     assert_eq!([100, 101, 102].map(|from| status(&fixture, from)), [None, None, Some(200)]);
 }

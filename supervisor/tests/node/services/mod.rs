@@ -1,4 +1,4 @@
-//! Kubernetes Services, as a node agent sends them. The caller is `x` in the tenant `t`.
+//! The address table and its Kubernetes Services, as a node agent sends them. The caller is `x` in the tenant `t`.
 
 mod clients;
 mod guards;
@@ -8,13 +8,16 @@ mod names;
 mod probes;
 mod removed;
 mod settings;
+mod table;
 mod zone;
 
 use std::io::Read;
 
 use nova_proto::control::endpoint_update::Op;
-use nova_proto::control::{Pod, Service, ServiceAddress, ServiceBackend, ServiceUpdate};
-use nova_testkit::node::fake_agent::{self, FakeNodeAgent, Session};
+use nova_proto::control::{
+    AddressUpdate, ClusterDomains, Endpoint, Pod, Service, ServiceAddress, ServiceBackend, Snapshot,
+};
+use nova_testkit::node::fake_agent::{FakeNodeAgent, Session};
 use nova_testkit::upstream::tls::{TlsUpstream, server_tls_config};
 use nova_testkit::{EndpointSource, GuestStream, HTTPS_PORT, Node, NodeOptions, POD_X, wait_until};
 use tokio::runtime::Runtime;
@@ -32,20 +35,23 @@ struct Fixture {
     node: Node,
     session: Session,
     revision: u64,
-    _agent: FakeNodeAgent,
+    agent: FakeNodeAgent,
     runtime: Runtime,
 }
 
 impl Fixture {
     fn start(options: NodeOptions) -> Self {
+        Self::start_with(options, |endpoints| Op::Snapshot(cluster_snapshot(endpoints)))
+    }
+
+    fn start_with(options: NodeOptions, snapshot: fn(Vec<Endpoint>) -> Op) -> Self {
         let node = Node::start_with(NodeOptions { source: EndpointSource::Test, ..options.with_rules(RULES) });
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let mut agent = runtime.block_on(async { FakeNodeAgent::start_at(node.dir.path().join("novalet.sock")) });
-        let (session, hello) = runtime.block_on(agent.accept());
-        assert!(hello.accepts_services);
+        let (session, _) = runtime.block_on(agent.accept());
 
-        let mut fixture = Self { node, session, revision: 0, _agent: agent, runtime };
-        fixture.send(fake_agent::snapshot(fixture.node.endpoint_messages()));
+        let mut fixture = Self { node, session, revision: 0, agent, runtime };
+        fixture.send(snapshot(fixture.node.endpoint_messages()));
         fixture.node.wait_serving(&["service-a", "b"]);
         wait_until("x can call out", || fixture.node.stage("x").is_some_and(|stage| stage != "waiting"));
         fixture
@@ -60,13 +66,12 @@ impl Fixture {
         });
     }
 
-    fn update(&mut self, update: ServiceUpdate) {
-        let search_domains = vec!["node.test".to_owned()];
-        self.send(Op::Services(ServiceUpdate { domain: "k8s.test".into(), search_domains, ..update }));
+    fn update(&mut self, update: AddressUpdate) {
+        self.send(Op::Addresses(update));
     }
 
     fn upsert(&mut self, upsert: Vec<Service>) {
-        self.update(ServiceUpdate { upsert, ..ServiceUpdate::default() });
+        self.update(AddressUpdate { upsert_services: upsert, ..AddressUpdate::default() });
     }
 
     /// Lists pods with the addresses `NET.N` and the labels `app=pod-N`. Without a `workload`, they are outside nova.
@@ -80,7 +85,7 @@ impl Fixture {
             ..Pod::default()
         });
 
-        self.update(ServiceUpdate { upsert_pods: pods.collect(), ..ServiceUpdate::default() });
+        self.update(AddressUpdate { upsert_pods: pods.collect(), ..AddressUpdate::default() });
     }
 
     /// Returns a backend that maps port 80 to the HTTP port. Its pod `pod-N` has the address `NET.N`.
@@ -112,6 +117,11 @@ impl Fixture {
     fn get(&self, host: &str, port: u16, authority: &str, path: &str) -> u16 {
         get(&mut self.dial(host, port).unwrap_or_else(|| panic!("{host}:{port} was refused")), authority, path)
     }
+}
+
+fn cluster_snapshot(endpoints: Vec<Endpoint>) -> Snapshot {
+    let cluster = ClusterDomains { domain: "k8s.test".into(), search_domains: vec!["node.test".into()] };
+    Snapshot { endpoints, cluster: Some(cluster), ..Snapshot::default() }
 }
 
 fn get(link: &mut GuestStream, authority: &str, path: &str) -> u16 {

@@ -1,7 +1,6 @@
 //! Every form of a Service's name reaches the right pods.
 
-use nova_proto::control::ServiceUpdate;
-use nova_proto::control::endpoint_update::Op;
+use nova_proto::control::AddressUpdate;
 use nova_testkit::node::fake_agent;
 use nova_testkit::upstream::tls::TlsUpstream;
 use nova_testkit::{HTTPS_PORT, NodeOptions, POD_A, POD_X, Upstream, header, wait_until};
@@ -65,7 +64,7 @@ fn balances_each_service_over_its_own_ready_pods() {
     assert_eq!(fixture.get("service-a.t.nova", HTTPS_PORT, "service-a.t.nova:8443", ORDER), 200);
     assert_eq!(served(&pods).iter().sum::<usize>(), 41);
 
-    fixture.send(Op::Services(ServiceUpdate { domain: "k8s.test".into(), complete: true, ..ServiceUpdate::default() }));
+    fixture.update(AddressUpdate { begins_table: true, ends_table: true, ..AddressUpdate::default() });
     assert_eq!(get(&mut to_web, "web", ORDER), 403);
 }
 

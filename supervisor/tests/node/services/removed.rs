@@ -2,7 +2,7 @@
 
 use std::sync::Mutex;
 
-use nova_proto::control::ServiceUpdate;
+use nova_proto::control::AddressUpdate;
 use nova_testkit::{HTTPS_PORT, NodeOptions, Upstream, wait_until};
 
 use super::{Fixture, ORDER, get, service};
@@ -18,7 +18,11 @@ fn start() -> Fixture {
 
 fn remove_pod(fixture: &mut Fixture, tenant: &str) {
     let upsert = vec![service(&format!("{tenant}/db"), None, Vec::new())];
-    fixture.update(ServiceUpdate { upsert, remove_pods: vec![format!("{tenant}-82")], ..ServiceUpdate::default() });
+    fixture.update(AddressUpdate {
+        upsert_services: upsert,
+        remove_pods: vec![format!("{tenant}-82")],
+        ..AddressUpdate::default()
+    });
 }
 
 #[test]

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use nova_proto::control::{EndpointStatus, EndpointUpdate, Phase, State};
 
-use super::replicas;
+use super::addresses::AddressChecker;
 use super::rules::{Rule, RuleResults};
 use super::view::{CheckContext, EndpointDelta, Expectations, SlotView, SupervisorReports};
 
 /// Evaluates the rules against the observed protocol events.
 #[derive(Debug, Default)]
 pub(super) struct Checker {
+    pub(super) addresses: AddressChecker,
     expected: Expectations,
     views: BTreeMap<u32, SlotView>,
     reports: SupervisorReports,
@@ -27,6 +28,7 @@ impl Checker {
     pub(super) fn on_connect(&mut self, slot: u32) {
         self.reports.connected.insert(slot);
         self.views.entry(slot).or_default().reset_stream();
+        self.addresses.reset_stream(slot);
     }
 
     /// Records that the stream of `slot` has closed. `by_agent` holds the reason if the agent closed it.
@@ -39,8 +41,8 @@ impl Checker {
 
     /// Checks an update sent to `slot` at time `at`, and returns the changes that need a response.
     pub(super) fn on_update(&mut self, at: Duration, slot: u32, update: &EndpointUpdate) -> EndpointDelta {
-        let Self { expected, views, reports, results } = self;
-        results.record(Rule::ValidReplicas, update.op.as_ref().and_then(|op| replicas::violation(slot, op)));
+        let Self { addresses, expected, views, reports, results } = self;
+        results.record(Rule::ValidAddresses, update.op.as_ref().and_then(|op| addresses.violation(slot, op)));
         views.entry(slot).or_default().apply(update, &mut CheckContext { at, expected, reports, results })
     }
 

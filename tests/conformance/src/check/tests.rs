@@ -2,7 +2,8 @@
 
 use nova_proto::control::endpoint::Backend;
 use nova_proto::control::endpoint_update::Op;
-use nova_proto::control::{Endpoint, EndpointKey, HybridVsock, Snapshot};
+use nova_proto::control::{AddressUpdate, Endpoint, EndpointKey, HybridVsock, Snapshot, Subnets};
+use nova_testkit::node::fake_agent::{address_table, listed_pod};
 
 use super::super::rules::Outcome;
 use super::*;
@@ -257,13 +258,44 @@ fn reports_invalid_endpoint_reasons() {
     assert!(observed.contains("boot token") && observed.contains("bad_ip: "), "{observed}");
 }
 
-#[test]
-fn checks_replica_updates() {
-    let cases = [(0, "t/a", "10.0.0.1", true), (1, "t/a", "10.0.0.1", false), (0, "a", "10.0.0.1", false)];
-    for (slot, workload, address, is_valid) in cases.into_iter().chain([(0, "t/a", "0.0.0.0", false)]) {
-        let mut agent = FakeAgent::new();
-        let update = agent.update(nova_testkit::node::fake_agent::replicas(&[(workload, &[address])]));
-        agent.checker.on_update(agent.at, slot, &update);
-        assert_eq!(!agent.violations().contains(&Rule::ValidReplicas), is_valid, "{slot} {workload} {address}");
+/// Sends a snapshot and `updates`. Returns whether they are valid, and the warning.
+fn check_addresses(sends_addresses: bool, updates: &[AddressUpdate]) -> (bool, Option<&'static str>) {
+    let mut agent = FakeAgent::new();
+    agent.checker.on_connect(0);
+    agent.send(Op::Snapshot(Snapshot { sends_addresses, ..Snapshot::default() }));
+    for update in updates {
+        agent.send(Op::Addresses(update.clone()));
     }
+
+    (!agent.violations().contains(&Rule::ValidAddresses), agent.checker.addresses.warning())
+}
+
+#[test]
+fn checks_address_table() {
+    let table = address_table(vec![listed_pod("t/a", "10.0.0.1")]);
+    let change = AddressUpdate { remove_pods: vec!["a".into()], ..AddressUpdate::default() };
+    assert_eq!(check_addresses(true, &[table.clone(), change.clone()]), (true, None));
+
+    let invalid = [
+        vec![change, table.clone()],
+        vec![table.clone(), AddressUpdate { begins_table: false, ..table.clone() }],
+        vec![address_table(vec![listed_pod("t/a", "0.0.0.0")])],
+        vec![AddressUpdate { subnets: Some(Subnets { cidrs: vec!["10.0.0.1".into()] }), ..table.clone() }],
+    ];
+    for updates in invalid {
+        assert!(!check_addresses(true, &updates).0, "{updates:?}");
+    }
+    assert!(!check_addresses(false, &[table]).0);
+}
+
+#[test]
+fn warns_without_addresses_or_subnets() {
+    let warning = |updates: &[AddressUpdate]| check_addresses(true, updates).1.unwrap_or_default();
+    let empty = address_table(Vec::new());
+    let subnets = AddressUpdate { subnets: Some(Subnets { cidrs: vec!["10.0.0.0/16".into()] }), ..empty.clone() };
+
+    assert!(warning(&[]).contains("neither addresses nor subnets"));
+    assert!(warning(&[empty]).contains("neither addresses nor subnets"));
+    assert!(warning(&[AddressUpdate { ends_table: false, ..subnets.clone() }]).contains("never completed"));
+    assert_eq!(warning(&[subnets]), "");
 }

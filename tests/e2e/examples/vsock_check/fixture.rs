@@ -85,7 +85,6 @@ fn spec(name: &str, cid: u32, ip: &str, boot_token: BootToken) -> anyhow::Result
         limits: Limits::default(),
         image_digest: None,
         delivery: None,
-        real_addresses: false,
         is_terminating: false,
         probes: Vec::new(),
     })

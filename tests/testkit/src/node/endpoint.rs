@@ -28,7 +28,6 @@ pub fn spec(workload: &str, trust_domain: &str) -> Endpoint {
         limits: Limits::default(),
         image_digest: None,
         delivery: None,
-        real_addresses: false,
         is_terminating: false,
         probes: Vec::new(),
     }

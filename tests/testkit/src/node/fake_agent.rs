@@ -189,14 +189,27 @@ pub fn snapshot(endpoints: Vec<proto::Endpoint>) -> Op {
     Op::Snapshot(proto::Snapshot { endpoints, ..proto::Snapshot::default() })
 }
 
-/// Returns an update that sets the ready addresses of workloads, which are written `tenant/name`.
-pub fn replicas(entries: &[(&str, &[&str])]) -> Op {
-    let upsert = entries.iter().map(|(workload, addresses)| replica_entry(workload, addresses)).collect();
-    Op::Replicas(proto::ReplicaUpdate { upsert, ..proto::ReplicaUpdate::default() })
+/// Like [`snapshot`], on a stream that also carries an address table.
+pub fn snapshot_with_addresses(endpoints: Vec<proto::Endpoint>) -> Op {
+    Op::Snapshot(proto::Snapshot { endpoints, sends_addresses: true, ..proto::Snapshot::default() })
 }
 
-pub fn replica_entry(workload: &str, addresses: &[&str]) -> proto::Replicas {
-    proto::Replicas { workload: workload.into(), addresses: addresses.iter().map(ToString::to_string).collect() }
+/// Returns a whole address table in one update.
+pub fn address_table(upsert_pods: Vec<proto::Pod>) -> proto::AddressUpdate {
+    proto::AddressUpdate { begins_table: true, ends_table: true, upsert_pods, ..proto::AddressUpdate::default() }
+}
+
+/// Returns a ready pod of `workload`, which is written `tenant/name`. Its UID is `workload@ip`.
+pub fn listed_pod(workload: &str, ip: &str) -> proto::Pod {
+    let (tenant, name) = workload.split_once('/').unwrap();
+    proto::Pod {
+        uid: format!("{workload}@{ip}"),
+        tenant: tenant.into(),
+        workload_id: name.into(),
+        ips: vec![ip.into()],
+        ready: Some(true),
+        ..proto::Pod::default()
+    }
 }
 
 pub fn remove(pod: &str, generation: u64) -> Op {

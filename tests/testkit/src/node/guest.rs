@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
 
+use nova_proto::hello::TcpTarget;
+
 use crate::client::indicates_close;
 use crate::http::lowercase_header_names;
 use crate::{HttpResponse, Shared, TIMEOUT, read_head, read_request, read_response, read_until, wait_until};
@@ -202,6 +204,10 @@ fn accept_link(mut stream: UnixStream) -> io::Result<Option<GuestStream>> {
     stream.write_all(&[0])?;
     let mut link = GuestStream::new(stream, header[6] & 1 == 1);
     link.target = String::from_utf8(target).unwrap_or_default();
+    if let Some(tcp) = TcpTarget::parse(&link.target) {
+        link.target = tcp.port.to_string();
+        link.client = tcp.client;
+    }
     Ok(Some(link))
 }
 
@@ -248,13 +254,15 @@ pub struct GuestStream {
     framed: bool,
     remaining: usize,
     eof: bool,
-    /// Target named in the supervisor's hello.
+    /// The port or socket named in the supervisor's hello.
     pub target: String,
+    /// The client's address in that hello.
+    pub client: Option<std::net::Ipv4Addr>,
 }
 
 impl GuestStream {
     pub fn new(stream: UnixStream, framed: bool) -> Self {
-        Self { stream, framed, remaining: 0, eof: false, target: String::new() }
+        Self { stream, framed, remaining: 0, eof: false, target: String::new(), client: None }
     }
 
     pub fn send(&mut self, bytes: impl AsRef<[u8]>) {

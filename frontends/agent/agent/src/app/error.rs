@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use tokio::task::JoinError;
 
 use super::isolation::IsolationError;
-use super::replicas::WorkloadTableError;
+use super::workloads::WorkloadTableError;
 use crate::guest::{DriverError, GuestError};
 use crate::host::sockets::SocketError;
 use crate::net::flows::FlowError;

@@ -2,7 +2,7 @@
 
 mod error;
 mod isolation;
-mod replicas;
+mod workloads;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -20,8 +20,8 @@ use tokio::task::JoinSet;
 
 pub use self::error::RunError;
 pub use self::isolation::IsolationError;
-use self::replicas::ReplicaSource;
-pub use self::replicas::WorkloadTableError;
+use self::workloads::WorkloadSource;
+pub use self::workloads::WorkloadTableError;
 use crate::agent::Agent;
 use crate::children::{ChildRegistry, RecordStore};
 use crate::cli::{RouteMode, RunOptions, SupervisorOptions};
@@ -137,7 +137,7 @@ async fn serve<E: From<RunError>>(
     source: impl AsyncFnOnce(&Arc<Agent>) -> Result<JoinSet<Infallible>, E>,
 ) -> Result<(), E> {
     let StartedNode { node, previous, placements, watcher } = started;
-    let replicas = ReplicaSource::open(options, &node.table).await.map_err(RunError::WorkloadTable)?;
+    let workloads = WorkloadSource::open(options, &node.table).await.map_err(RunError::WorkloadTable)?;
     let own_uid = nix::unistd::geteuid().as_raw();
     let mut uids = options.supervisor_uid.clone();
     uids.push(own_uid);
@@ -161,11 +161,13 @@ async fn serve<E: From<RunError>>(
     }
 
     let mut source_tasks = source(&agent).await?;
+    node.table.publish_addresses();
+
     let mut servers = JoinSet::new();
     servers.spawn(server::serve(listener, uids, Arc::clone(&node.table)));
     let mut background = spawn_background_tasks(&agent, Arc::clone(&node), options, watcher);
-    if let Some(replicas) = replicas {
-        background.spawn(replicas.run());
+    if let Some(workloads) = workloads {
+        background.spawn(workloads.run());
     }
     let admin_server = tokio::spawn(admin::server::serve(admin_listener, Arc::clone(&agent)));
 

@@ -130,7 +130,7 @@ fn failure_of(status: &EndpointStatus) -> FailureReason {
         }
         (PhaseReason::WaitingForPolicy, _) => FailureReason::PolicyMissing,
         (PhaseReason::RouteMissing, _) => FailureReason::SupervisorRefused,
-        (PhaseReason::AuditUnavailable, _) => FailureReason::SupervisorUnavailable,
+        (PhaseReason::AuditUnavailable | PhaseReason::WaitingForAddresses, _) => FailureReason::SupervisorUnavailable,
         (_, EndpointPhase::SvidReady | EndpointPhase::Unhealthy) | (PhaseReason::PresenceLost, _) => {
             FailureReason::HealthCheckFailed
         }

@@ -166,7 +166,7 @@ fn relay_settings(boot: &BootSpec<'_>, env: &GuestEnvironment) -> Result<RelaySe
         dependencies: dependencies(placement)?,
         max_connections: env.capacity.relay_connections(placement).unwrap_or(DEFAULT_MAX_CONNECTIONS),
         capture: is_pod,
-        real_addresses: boot.kind.has_real_addresses(),
+        real_addresses: is_pod,
         synthetic_range: placement.guest.synthetic_range,
     })
 }

@@ -86,11 +86,6 @@ impl GuestKind<'_> {
         matches!(self, Self::Process(_) | Self::Container(_) | Self::Microvm(_))
     }
 
-    /// Returns whether the app sees the real addresses of its clients and of cluster names.
-    pub(crate) fn has_real_addresses(self) -> bool {
-        self.is_kubernetes_pod()
-    }
-
     /// Returns whether the next agent may adopt the guest while its endpoint is pending.
     pub(crate) fn is_adoptable_while_pending(self) -> bool {
         !self.is_kubernetes_pod()

@@ -61,7 +61,6 @@ pub(super) fn endpoint(
         drain_timeout_ms: Some(u32::try_from(endpoint.drain_timeout.as_millis()).unwrap_or(u32::MAX)),
         backend: Some(backend),
         delivery,
-        real_addresses: kind.has_real_addresses(),
         ..control::Endpoint::default()
     }
 }

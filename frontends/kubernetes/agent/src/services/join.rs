@@ -17,7 +17,7 @@ use super::pods::Pods;
 const SERVICE_LABEL: &str = "kubernetes.io/service-name";
 /// Maximum addresses of one Service, which bounds its size on every node. Ready ones are preferred.
 const MAX_ADDRESSES: usize = 5000;
-/// Maximum encoded size of one namespace's Services, about 50,000 addresses. A snapshot must fit in 32 MiB.
+/// Maximum encoded size of one namespace's Services, about 50,000 addresses, which every supervisor holds.
 const MAX_NAMESPACE_BYTES: usize = 2 * 1024 * 1024;
 
 /// The ports of the addresses in one EndpointSlice, by the name of the Service's port.

@@ -39,6 +39,7 @@ const NOT_SYNCED: &str = "Services and EndpointSlices have not been listed yet; 
 
 /// Publishes the node's addresses at once, and starts the tasks. Call this before supervisors connect.
 pub(crate) fn spawn(context: &Context, table: &Arc<EndpointTable>, tasks: &mut JoinSet<Infallible>) {
+    table.expect_services(context.dns.domains.clone());
     context.health.set("services", Some(NOT_SYNCED.to_owned()));
     tasks.spawn(publish_services(context.clone(), Arc::clone(table)));
 
@@ -68,7 +69,7 @@ async fn publish_services(context: Context, table: Arc<EndpointTable>) -> Infall
         }
 
         if let Some(changes) = join.take_changes() {
-            table.update_services(&context.dns.domains, changes);
+            table.update_services(changes);
             context.health.set("services", None);
         }
     }

@@ -135,5 +135,5 @@ fn label_bytes(pod: &ListedPod) -> usize {
 fn to_message(pod: ListedPod) -> proto::Pod {
     let ListedPod { uid, namespace, workload, ips, labels, dns_name, trusted_headers, host_network: _ } = pod;
     let labels = labels.into_iter().collect();
-    proto::Pod { uid, tenant: namespace, workload_id: workload, ips, labels, dns_name, trusted_headers }
+    proto::Pod { uid, tenant: namespace, workload_id: workload, ips, labels, dns_name, trusted_headers, ready: None }
 }

@@ -93,6 +93,7 @@ impl Simulator {
             has_svid: false,
             is_in_policy: true,
             can_authorize: true,
+            lags_peer: false,
             open_connections: 0,
             is_idle: true,
         };
@@ -139,6 +140,7 @@ impl Simulator {
             has_svid,
             is_in_policy: self.is_known,
             can_authorize: self.decides,
+            lags_peer: false,
             open_connections: self.open,
             is_idle: self.open == 0,
         }

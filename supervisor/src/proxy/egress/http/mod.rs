@@ -9,7 +9,7 @@ mod prepare;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use http::{Request, Response};
+use http::{Method, Request, Response, Uri};
 use nova_audit::Reason;
 use nova_engine::input::McpMessage;
 use tracing::Instrument;
@@ -140,6 +140,15 @@ impl ProxySide for Connection {
 
     fn accepted_during_drain(&self) -> bool {
         self.opened_while_draining
+    }
+
+    /// A tunnel has waited before it was opened.
+    fn awaits_addresses(&self, method: &Method) -> bool {
+        !matches!(self.mode, HttpMode::Tunnel(_)) && method != Method::CONNECT && self.guest.awaits_addresses()
+    }
+
+    async fn wait_for_addresses(&self, uri: &Uri, host: Option<&[u8]>) {
+        self.wait_for_destination(uri, host).await;
     }
 
     fn new_record(&self) -> Record {

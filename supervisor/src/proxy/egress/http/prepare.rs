@@ -7,6 +7,7 @@ use std::sync::Arc;
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue, Uri, Version, header};
 use nova_audit::{DetailCode, Reason};
+use nova_engine::data::EgressTarget;
 use nova_engine::input::{Input, McpMessage};
 use nova_engine::method_guard::INVALID_OVERRIDE;
 use nova_engine::path::CanonicalPath;
@@ -22,7 +23,7 @@ use crate::conn::body::{InboundBody, RequestBody};
 use crate::conn::reply::{ErrorFormat, error_response};
 use crate::credentials::BodyAction;
 use crate::dial::{OutboundRequest, UpstreamProtocol};
-use crate::endpoint::services::Route;
+use crate::endpoint::addresses::Route;
 use crate::protocol::headers;
 use crate::protocol::message::{Headers, Message, RequestParts};
 use crate::proxy::accept::EgressSocket;
@@ -92,15 +93,15 @@ impl Connection {
             });
         }
 
-        let Destination { parsed: destination, port, route, is_https, is_upgraded } =
+        let Destination { parsed: destination, port, route, is_https, is_upgraded, names_other_host } =
             self.destination(&head, is_websocket, record)?;
-        let (host, port) = authorized(route.as_deref(), destination.authority.host(), port);
+        let (host, port) = authorized(route.as_deref(), self.dialed_host(&destination), port);
 
         let mut target = RequestTarget::parse(&head, record)?;
         let method_override = target.method_override;
         let requests_datagrams = headers::requests_datagrams(head.headers());
         let expects_continue = headers::expects_continue(head.headers());
-        headers::strip_request_headers_except(head.headers_mut(), trusted_headers);
+        headers::strip_hop_headers(head.headers_mut(), trusted_headers);
 
         let refusals = Vec::new();
         let needs_tls = is_https || is_upgraded;
@@ -124,7 +125,21 @@ impl Connection {
                 return Err(Unprepared::new(reason, head, body));
             }
         };
+
+        // A workload gets any authority, as from a reverse proxy. Other servers may route by it, so it must name them.
+        let is_to_workload = matches!(permit.target(), Some(EgressTarget::Workload { .. }));
+        if names_other_host && !is_to_workload {
+            record.set_detail(DetailCode::AuthorityMismatch);
+            return Err(Reason::BadDestination.into());
+        }
+
         let refusal = query.refusals.pop();
+
+        // A workload's supervisor removes these itself, unless its port trusts the caller as a proxy.
+        if !is_to_workload {
+            headers::strip_identity_headers(head.headers_mut(), trusted_headers);
+        }
+
         let permit = permit.with_route(route.clone());
         let permit = if is_grpc_call(&head) { permit.for_grpc_call() } else { permit };
         let uri = target.to_forward(head.uri(), || permit.forwards_verbatim())?;
@@ -174,8 +189,8 @@ impl Connection {
 
     /// Returns the forwarding headers that the app may send, if its pod is an ingress controller.
     fn trusted_headers(&self) -> Option<Arc<[HeaderName]>> {
-        let services = self.guest.egress.dialer.endpoints().services().load();
-        services.pods.get(self.guest.spec.pod_uid.as_str())?.trusted_headers.clone()
+        let addresses = self.guest.egress.dialer.endpoints().addresses().load();
+        addresses.pods.get(self.guest.spec.pod_uid.as_str())?.trusted_headers.clone()
     }
 
     /// Returns whether requests arrive directly on a node-local socket, whose clients may not know a host name. This is
@@ -185,6 +200,14 @@ impl Connection {
             (&self.mode, &self.guest.app_socket),
             (HttpMode::Socket, Some(EgressSocket::Proxy)) | (HttpMode::Tunnel(_), Some(EgressSocket::Dependency(_)))
         )
+    }
+
+    /// Returns the host that a request is for. In a tunnel, its `authority` may name another, but selects nothing.
+    fn dialed_host<'a>(&'a self, authority: &'a ParsedAuthority) -> &'a Host {
+        match &self.mode {
+            HttpMode::Tunnel(target) => &target.host,
+            HttpMode::Proxy | HttpMode::Socket => authority.authority.host(),
+        }
     }
 
     /// Extracts the destination from the one source that is authoritative in this mode, and chooses its port.
@@ -198,18 +221,37 @@ impl Connection {
         if let HttpMode::Tunnel(TunnelTarget { host, dialed_port, .. }) = &self.mode {
             // The policy may have changed since the tunnel opened.
             let (port, route) = self.choose_route(host, *dialed_port, record);
-            let parsed = self.tunnel_authority(head, host, [*dialed_port, port], route.as_deref(), record)?;
+            let ports = [*dialed_port, port];
+            let TunnelAuthority { parsed, names_other_host } =
+                self.tunnel_authority(head, host, ports, route.as_deref())?;
 
             let is_https = self.plaintext.is_none();
-            return Ok(Destination { parsed, port, route, is_https, is_upgraded: port != *dialed_port });
+            return Ok(Destination {
+                parsed,
+                port,
+                route,
+                is_https,
+                is_upgraded: port != *dialed_port,
+                names_other_host,
+            });
         }
 
         let parsed = self.proxy_authority(head, is_websocket, record)?;
         let is_https = scheme_uses_tls(head.uri(), is_websocket) == Some(true);
         let dialed_port = parsed.authority.port_or(default_port(is_https));
+        self.guest.require_addresses(parsed.authority.host(), dialed_port, false, record)?;
 
         let (port, route) = self.choose_route(parsed.authority.host(), dialed_port, record);
-        Ok(Destination { parsed, port, route, is_https, is_upgraded: port != dialed_port })
+        Ok(Destination { parsed, port, route, is_https, is_upgraded: port != dialed_port, names_other_host: false })
+    }
+
+    /// Waits briefly for the first address table, if the destination of a request to `uri` or `host` depends on it.
+    pub(super) async fn wait_for_destination(&self, uri: &Uri, host: Option<&[u8]>) {
+        let Some(raw) = uri.authority().map(|authority| authority.as_str().as_bytes()).or(host) else { return };
+        let Ok(parsed) = self.authority_cache.get_or_parse(raw) else { return };
+
+        let port = parsed.authority.port_or(default_port(scheme_uses_tls(uri, true) == Some(true)));
+        self.guest.wait_for_addresses(parsed.authority.host(), port, false).await;
     }
 
     /// Returns the port and the route for a call, and notes them in `record`.
@@ -251,31 +293,29 @@ impl Connection {
         host: &Host,
         ports @ [_, port]: [u16; 2],
         route: Option<&Route>,
-        record: &mut Record,
-    ) -> Result<Rc<ParsedAuthority>, Reason> {
+    ) -> Result<TunnelAuthority, Reason> {
         let target = head.uri().authority().map(|target| target.as_str().as_bytes());
         let authorities = target.into_iter().chain(head.headers().value_of(header::HOST));
 
         let mut first = None;
+        let mut names_other_host = false;
         for raw in authorities {
             let destination = self.authority_cache.get_or_parse(raw)?;
             let named = destination.authority.host();
             let is_other = named != host || !ports.contains(&destination.authority.port_or(port));
-            if is_other && !route.is_some_and(|route| self.guest.accepts_authority(route, named)) {
-                record.set_detail(DetailCode::AuthorityMismatch);
-                return Err(Reason::BadDestination);
-            }
+            names_other_host |= is_other && !route.is_some_and(|route| self.guest.is_same_server(route, named));
 
             first.get_or_insert(destination);
         }
 
-        match first {
+        let parsed = match first {
             // The socket has a fixed destination, so the client need not name it.
             None if self.is_on_socket() => {
-                self.authority_cache.get_or_parse(Authority::new(host, port).to_string().as_bytes())
+                self.authority_cache.get_or_parse(Authority::new(host, port).to_string().as_bytes())?
             }
-            destination => destination.ok_or(Reason::BadDestination),
-        }
+            destination => destination.ok_or(Reason::BadDestination)?,
+        };
+        Ok(TunnelAuthority { parsed, names_other_host })
     }
 
     /// Returns whether a rule for an object store grants `literal`, which then takes the place of the canonical path.
@@ -332,6 +372,15 @@ struct Destination {
     is_https: bool,
     /// Whether the app called port 80, and the request goes to port 443.
     is_upgraded: bool,
+    /// See [`TunnelAuthority::names_other_host`].
+    names_other_host: bool,
+}
+
+/// The authority of a request in a tunnel.
+struct TunnelAuthority {
+    parsed: Rc<ParsedAuthority>,
+    /// Whether the target or the `Host` header names something other than the tunnel's destination.
+    names_other_host: bool,
 }
 
 fn default_port(is_https: bool) -> u16 {

@@ -66,6 +66,17 @@ pub(super) async fn open(
     dialed_port: u16,
     record: &mut Record,
 ) -> Result<OpenTunnel, Reason> {
+    guest.wait_for_addresses(host, dialed_port, false).await;
+    decide_and_dial(guest, host, dialed_port, record).await
+}
+
+async fn decide_and_dial(
+    guest: &GuestConnection,
+    host: &Host,
+    dialed_port: u16,
+    record: &mut Record,
+) -> Result<OpenTunnel, Reason> {
+    guest.require_addresses(host, dialed_port, false, record)?;
     guest.wait_for_pod(host, dialed_port).await;
 
     let destination = TunnelTarget::new(guest, host, dialed_port);
@@ -109,7 +120,8 @@ pub(super) async fn open_by_name(
         return Err(Reason::BadDestination);
     };
 
-    open(guest, &guest.without_search_domain(host), port, record).await
+    guest.wait_for_addresses(&host, port, false).await;
+    decide_and_dial(guest, &guest.without_search_domain(host), port, record).await
 }
 
 /// Returns whether the tunnel `connect` is inspected, whether or not opaque bytes would be allowed.

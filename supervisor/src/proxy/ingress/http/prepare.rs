@@ -71,8 +71,8 @@ impl Connection<'_> {
         record.measure_head(&head);
         check_fields(&head, &body, &self.limits.request_head, record)?;
 
-        let services = self.ingress.dialer.endpoints().services();
-        let trusted_headers = self.origin.trusted_headers(&services.load().pods, self.pod_address);
+        let addresses = self.ingress.dialer.endpoints().addresses();
+        let trusted_headers = self.origin.trusted_headers(&addresses.load().pods, self.pod_address);
         headers::strip_connection_options(head.headers_mut(), &trusted_headers);
         let port_name = self.port.name.as_str();
         let port = self.port.port;

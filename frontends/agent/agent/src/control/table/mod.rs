@@ -3,25 +3,21 @@
 //! The table does no I/O, and each session is a bounded channel. A session receives a snapshot on joining, then deltas
 //! with increasing revisions. A session that falls behind is closed and receives a new snapshot when it reconnects.
 
-mod assigned;
+mod addresses;
 mod reload;
-mod services;
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use nova_model::Replicas;
 use nova_proto::control as proto;
 use nova_proto::control::endpoint_update::Op;
 use nova_proto::control::{Endpoint, EndpointKey, EndpointStatus, EndpointUpdate, Hello, Phase, Snapshot, State};
-use nova_proto::ids::WorkloadKey;
 use tokio::sync::{mpsc, watch};
 
+pub use self::addresses::ServiceChanges;
+use self::addresses::{AddressFeed, AddressTable};
 pub use self::reload::BundleRejected;
-use self::services::Services;
-pub use self::services::{ClusterDomains, ServiceChanges};
 use crate::lock;
 
 /// Number of updates queued for a slow supervisor before its session is closed.
@@ -76,11 +72,7 @@ struct Inner {
     epoch: u64,
     revision: u64,
     endpoints: BTreeMap<String, Endpoint>,
-    replicas: Replicas,
-    /// The addresses of all rows of the workload table, in any state.
-    assigned: Replicas,
-    /// `None` until the Services are known, so that a restarted agent does not erase those of running supervisors.
-    services: Option<Services>,
+    addresses: AddressTable,
     node_addresses: Option<proto::NodeAddresses>,
     sessions: BTreeMap<SessionId, Session>,
     slots: BTreeMap<SlotKey, SlotInfo>,
@@ -94,9 +86,7 @@ struct Inner {
 #[derive(Debug)]
 struct Session {
     key: SlotKey,
-    /// False for an older supervisor, which would close the stream on a `ReplicaUpdate`.
-    accepts_replicas: bool,
-    accepts_services: bool,
+    addresses: AddressFeed,
     /// The latest answer to a `Reload`, or `None` if the supervisor does not accept that operation.
     reloaded: Option<watch::Sender<proto::Reloaded>>,
     updates: mpsc::Sender<EndpointUpdate>,
@@ -121,7 +111,7 @@ impl EndpointTable {
         }
 
         let previous = inner.endpoints.insert(endpoint.pod_uid.clone(), endpoint.clone());
-        inner.announce_upsert(previous.as_ref(), &endpoint);
+        inner.announce(&endpoint.pod_uid, previous.as_ref());
         inner.notify_pod(&endpoint.pod_uid);
         inner.revision += 1;
 
@@ -147,36 +137,15 @@ impl EndpointTable {
         }
 
         let Some(old) = inner.endpoints.remove(pod_uid) else { return false };
-        inner.announce(&old);
         inner.revision += 1;
         inner.publish(|Session { key, .. }| is_visible(key, &old).then(|| Op::Remove(endpoint_key(&old))));
+        inner.announce(pod_uid, Some(&old));
         inner.acks.retain(|(uid, _), _| uid != pod_uid);
         inner.notify_pod(pod_uid);
 
         drop(inner);
         self.notify();
         true
-    }
-
-    /// Sets the ready addresses of all workloads, and publishes the difference as one update.
-    pub fn set_replicas(&self, replicas: Replicas) {
-        let mut inner = lock(&self.inner);
-        let changed = replicas.iter().filter(|(workload, ips)| inner.replicas.get(workload) != Some(ips));
-        let removed = inner.replicas.keys().filter(|workload| !replicas.contains_key(workload));
-
-        let upsert = changed.map(|(workload, ips)| to_replicas(workload, ips)).collect();
-        let remove = removed.map(ToString::to_string).collect();
-        let update = proto::ReplicaUpdate { upsert, remove, assigned: Vec::new() };
-        if update == proto::ReplicaUpdate::default() {
-            return;
-        }
-
-        inner.replicas = replicas;
-        inner.revision += 1;
-        inner.publish(|session| session.accepts_replicas.then(|| Op::Replicas(update.clone())));
-
-        drop(inner);
-        self.notify();
     }
 
     /// Starts a session, replacing any existing one for the same slot. The first update is a snapshot.
@@ -200,12 +169,10 @@ impl EndpointTable {
 
         inner.next_session += 1;
         let id = SessionId(inner.next_session);
-        let Hello { accepts_replicas, accepts_services, .. } = hello;
         let reloaded = hello.accepts_reload.then(watch::Sender::default);
         let session = Session {
             key: key.clone(),
-            accepts_replicas,
-            accepts_services,
+            addresses: AddressFeed::default(),
             reloaded,
             updates: updates.clone(),
             last_delta: Cell::new(0),
@@ -218,6 +185,7 @@ impl EndpointTable {
         } else {
             inner.publish_slot_count(&key);
         }
+        inner.send_addresses();
 
         drop(inner);
         self.notify();
@@ -254,6 +222,7 @@ impl EndpointTable {
         {
             info.applied = info.applied.max(revision.min(highest));
         }
+        inner.continue_addresses(id, revision);
 
         drop(inner);
         self.notify();
@@ -360,13 +329,13 @@ impl Inner {
     }
 
     fn snapshot(&self, key: &SlotKey) -> EndpointUpdate {
-        // An older supervisor ignores the unknown field.
-        let replicas = self.replicas.iter().map(|(workload, ips)| to_replicas(workload, ips)).collect();
-        let services = self.services.as_ref().map(Services::to_update);
-        let node_addresses = self.node_addresses.clone();
-        let assigned = self.all_assigned(key);
-        let endpoints = self.visible_to(key);
-        self.update(Op::Snapshot(Snapshot { endpoints, replicas, assigned, services, node_addresses }), key)
+        let snapshot = Snapshot {
+            endpoints: self.visible_to(key),
+            node_addresses: self.node_addresses.clone(),
+            sends_addresses: true,
+            cluster: self.addresses.cluster.clone(),
+        };
+        self.update(Op::Snapshot(snapshot), key)
     }
 
     fn update(&self, op: Op, to: &SlotKey) -> EndpointUpdate {
@@ -453,10 +422,6 @@ pub fn is_served_by(dedicated: &str, endpoint: &Endpoint) -> bool {
         Some((tenant, name)) => endpoint.spiffe_id.ends_with(&format!("/t/{tenant}/w/{name}")),
         None => !dedicated.is_empty() && dedicated == endpoint.workload_id,
     }
-}
-
-fn to_replicas(workload: &WorkloadKey, ips: &BTreeSet<IpAddr>) -> proto::Replicas {
-    proto::Replicas { workload: workload.to_string(), addresses: ips.iter().map(ToString::to_string).collect() }
 }
 
 fn endpoint_key(endpoint: &Endpoint) -> EndpointKey {

@@ -181,60 +181,6 @@ fn closes_replaced_and_stalled_sessions() {
 }
 
 #[test]
-fn sends_replica_changes_only_to_supervisors_that_accept_them() {
-    let replicas = |entries: &[(&str, &str)]| -> Replicas {
-        entries.iter().map(|(workload, ip)| (workload.parse().unwrap(), [ip.parse().unwrap()].into())).collect()
-    };
-    let table = EndpointTable::new(1);
-    table.set_replicas(replicas(&[("t/kept", "10.0.0.1"), ("t/moved", "10.0.0.2"), ("t/removed", "10.0.0.3")]));
-    let (_, mut old) = table.join(hello(0, ""));
-    let (_, mut new) = table.join(Hello { accepts_replicas: true, ..hello(1, "") });
-    assert!(matches!(&drain(&mut new)[0].op, Some(Op::Snapshot(snapshot)) if snapshot.replicas.len() == 3));
-
-    drain(&mut old);
-    for _ in 0..2 {
-        table.set_replicas(replicas(&[("t/kept", "10.0.0.1"), ("t/moved", "10.0.0.4")]));
-    }
-
-    let upsert = vec![proto::Replicas { workload: "t/moved".into(), addresses: vec!["10.0.0.4".into()] }];
-    let expected =
-        Op::Replicas(proto::ReplicaUpdate { upsert, remove: vec!["t/removed".into()], assigned: Vec::new() });
-    assert_eq!(drain(&mut new).into_iter().map(|update| update.op).collect::<Vec<_>>(), [Some(expected)]);
-    assert_eq!(drain(&mut old), []);
-}
-
-/// Returns the assigned addresses in the queued updates.
-fn drain_assigned(receiver: &mut mpsc::Receiver<EndpointUpdate>) -> Vec<String> {
-    let entries = drain(receiver).into_iter().flat_map(|update| match update.op {
-        Some(Op::Snapshot(snapshot)) => snapshot.assigned,
-        Some(Op::Replicas(update)) => update.assigned,
-        _ => Vec::new(),
-    });
-    entries.map(|entry| format!("{}={}", entry.workload, entry.addresses.join(","))).collect()
-}
-
-#[test]
-fn announces_pods_of_other_supervisors() {
-    let table = EndpointTable::new(1);
-    table.set_assigned([("t/p".parse().unwrap(), ["10.0.1.1".parse().unwrap()].into())].into());
-    let (_, mut early) = table.join(Hello { accepts_replicas: true, ..hello(0, "t/early") });
-    assert_eq!(drain_assigned(&mut early), ["t/p=10.0.1.1"]);
-
-    let spiffe_id = "spiffe://dev.invalid/t/t/w/p".into();
-    let pod = Endpoint { spiffe_id, workload_ip: "10.0.0.1".into(), ..endpoint("p", 1) };
-    table.upsert(pod.clone());
-    table.upsert(Endpoint { state: State::Draining.into(), ..pod });
-    assert_eq!(drain_assigned(&mut early), ["t/p=10.0.0.1,10.0.1.1"]);
-
-    let (_, mut late) = table.join(Hello { accepts_replicas: true, ..hello(0, "t/late") });
-    assert_eq!(drain_assigned(&mut late), ["t/p=10.0.0.1,10.0.1.1"]);
-
-    table.set_assigned(Replicas::new());
-    table.remove("p", 1);
-    assert_eq!(drain_assigned(&mut early), ["t/p=10.0.0.1", "t/p="]);
-}
-
-#[test]
 fn acknowledgement_wakes_only_its_pod() {
     let table = EndpointTable::new(1);
     let (id, _updates) = table.join(Hello::default());

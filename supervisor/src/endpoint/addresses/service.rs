@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use nova_model::host::Host;
 
-use super::pods::Pod;
+use super::pods::{Pod, workload_host};
+use crate::endpoint::EndpointSpec;
 
 /// A Kubernetes Service.
 #[derive(Debug)]
@@ -131,8 +132,17 @@ impl Service {
 
     /// Returns a stand-in through which a pod in nova is reached at `ip`, even if no Service selects it.
     pub(super) fn for_pod(pod: &Pod, ip: IpAddr) -> Option<Self> {
-        let backend = Backend::for_pod(pod.workload()?.clone(), ip);
-        Some(Self { backends: vec![backend], ..Self::new(&format!("{}/", pod.tenant), ip.into()) })
+        Some(Self::for_address(&pod.tenant, pod.workload()?.clone(), ip))
+    }
+
+    /// Like [`Self::for_pod`], for an endpoint of this instance.
+    pub(super) fn for_endpoint(spec: &EndpointSpec, ip: IpAddr) -> Option<Self> {
+        let workload = spec.workload.key();
+        Some(Self::for_address(workload.tenant.as_str(), workload_host(&workload)?, ip))
+    }
+
+    fn for_address(tenant: &str, workload: Host, ip: IpAddr) -> Self {
+        Self { backends: vec![Backend::for_pod(workload, ip)], ..Self::new(&format!("{tenant}/"), ip.into()) }
     }
 
     /// Returns whether the cluster has this Service, as opposed to a stand-in.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use nova_daemon::file_watch::{self, FileWatcher, ReadError};
 use nova_daemon::report::{Report, decode_utf8};
 use nova_model::yaml::MAX_FILE_BYTES;
-use nova_model::{DEV_TRUST_DOMAIN, Replicas};
+use nova_model::{DEV_TRUST_DOMAIN, ListedPods};
 
 use crate::cli::RunOptions;
 use crate::control::table::EndpointTable;
@@ -22,17 +22,17 @@ pub enum WorkloadTableError {
 }
 
 /// The watched workload table: `--workloads`, or else the placements file.
-pub(crate) struct ReplicaSource {
+pub(crate) struct WorkloadSource {
     path: PathBuf,
     node: String,
     trust_domain: String,
     table: Arc<EndpointTable>,
     watcher: FileWatcher,
-    assigned: Replicas,
+    pods: ListedPods,
 }
 
-impl ReplicaSource {
-    /// Publishes the current addresses. Call this before accepting supervisors, whose addresses a snapshot replaces.
+impl WorkloadSource {
+    /// Reads the current addresses. Call this before the address table is published.
     ///
     /// Returns `None` if there is no table, or no node name to tell other nodes' rows apart.
     pub(crate) async fn open(
@@ -49,7 +49,7 @@ impl ReplicaSource {
             trust_domain,
             table: Arc::clone(table),
             watcher: FileWatcher::default(),
-            assigned: Replicas::new(),
+            pods: ListedPods::new(),
         };
         source.publish_next().await?;
         Ok(Some(source))
@@ -59,7 +59,7 @@ impl ReplicaSource {
     pub(crate) async fn run(mut self) -> Infallible {
         loop {
             if let Err(error) = self.publish_next().await {
-                tracing::warn!(%error, "failed to load the workload table; keeping the previous replica addresses");
+                tracing::warn!(%error, "failed to load the workload table; keeping the previous addresses");
             }
         }
     }
@@ -78,14 +78,8 @@ impl ReplicaSource {
             tracing::warn!(count = report.problems.len(), %first, "skipped invalid rows of the workload table");
         }
 
-        // The pod of a row that has become invalid is still running.
-        if report.is_empty() {
-            self.assigned.clear();
-        }
-        rows.add_addresses_to(&mut self.assigned);
-
-        self.table.set_assigned(self.assigned.clone());
-        self.table.set_replicas(rows.replicas(&self.node));
+        rows.list_pods(&self.node, !report.is_empty(), &mut self.pods);
+        self.table.set_listed_pods(&self.pods);
         Ok(())
     }
 }
