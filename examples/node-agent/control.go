@@ -19,12 +19,16 @@ import (
 	pb "novalet/supervisorv1"
 )
 
-// A table holds the node's endpoints, streams them to the supervisors and collects their statuses.
+// A table holds the node's endpoints and the addresses of all pods, streams them to the supervisors
+// and collects their statuses.
 type table struct {
 	pb.UnimplementedSupervisorControlServer
 
+	subnets []string
+
 	mu        sync.Mutex
 	endpoints map[string]*pb.Endpoint // by pod UID; replaced, never modified
+	pods      podList
 	slots     map[uint32]*slot
 	changed   chan struct{} // closed and replaced on every change
 }
@@ -38,6 +42,7 @@ type slot struct {
 // A view is the part of the table that supervisors receive.
 type view struct {
 	endpoints map[string]*pb.Endpoint
+	pods      podList
 	liveSlots uint32
 }
 
@@ -45,8 +50,9 @@ type view struct {
 // it is nil if that supervisor has not reported yet.
 type condition func([]*pb.EndpointStatus) bool
 
-func newTable() *table {
+func newTable(subnets []string) *table {
 	return &table{
+		subnets:   subnets,
 		endpoints: map[string]*pb.Endpoint{},
 		slots:     map[uint32]*slot{},
 		changed:   make(chan struct{}),
@@ -112,9 +118,18 @@ func (t *table) SyncEndpoints(stream pb.SupervisorControl_SyncEndpointsServer) e
 func (t *table) send(ctx context.Context, stream pb.SupervisorControl_SyncEndpointsServer) error {
 	var sent view
 	var revision uint64
+	addresses := addressFeed{subnets: t.subnets}
 	for {
 		current, changed := t.view()
-		for _, update := range diff(sent, current) {
+		updates := diff(sent, current)
+
+		// One part at a time, so that a large table does not delay the endpoints.
+		part := addresses.next(current.pods)
+		if part != nil {
+			updates = append(updates, &pb.EndpointUpdate{Op: &pb.EndpointUpdate_Addresses{Addresses: part}})
+		}
+
+		for _, update := range updates {
 			revision++
 			update.Revision = revision
 			update.LiveSlots = current.liveSlots
@@ -123,6 +138,9 @@ func (t *table) send(ctx context.Context, stream pb.SupervisorControl_SyncEndpoi
 			}
 		}
 		sent = current
+		if part != nil {
+			continue
+		}
 
 		select {
 		case <-changed:
@@ -136,7 +154,7 @@ func (t *table) send(ctx context.Context, stream pb.SupervisorControl_SyncEndpoi
 // its first update is a snapshot.
 func diff(from, to view) []*pb.EndpointUpdate {
 	if from.liveSlots != to.liveSlots {
-		snapshot := &pb.Snapshot{Endpoints: slices.Collect(maps.Values(to.endpoints))}
+		snapshot := &pb.Snapshot{Endpoints: slices.Collect(maps.Values(to.endpoints)), SendsAddresses: true}
 		return []*pb.EndpointUpdate{{Op: &pb.EndpointUpdate_Snapshot{Snapshot: snapshot}}}
 	}
 
@@ -217,7 +235,7 @@ func (t *table) view() (view, <-chan struct{}) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
-	return view{endpoints: maps.Clone(t.endpoints), liveSlots: uint32(len(t.slots))}, t.changed
+	return view{endpoints: maps.Clone(t.endpoints), pods: t.pods, liveSlots: uint32(len(t.slots))}, t.changed
 }
 
 func (t *table) update(change func()) {

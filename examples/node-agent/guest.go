@@ -54,6 +54,7 @@ func (p *pod) pushGuestConfig(ctx context.Context) error {
 		"relay_uid":    relayUID,
 		"ingress":      ingress,
 		"dependencies": dependencies,
+		"capture":      p.spec.capture,
 		"syscalls":     e.ImageDigest != "",
 	}
 	maps.Copy(settings, p.sandbox().guestSettings())

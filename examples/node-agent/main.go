@@ -1,7 +1,8 @@
 // Command novalet is an example node agent for nova-supervisor. See docs/node/protocol.md.
 //
 // Each file <pod UID>.json in the -pods directory places a pod. Changing the file restarts the
-// pod, and removing it drains the pod. Pods keep running while the agent is down.
+// pod, and removing it drains the pod. Pods keep running while the agent is down. With several
+// nodes, every agent reads the same files, and each file names its node.
 package main
 
 import (
@@ -37,6 +38,8 @@ const (
 
 var (
 	podsDir     = flag.String("pods", "pods", "`directory` of pod files")
+	nodeName    = flag.String("node", "", "`name` of this node in the pod files")
+	subnetList  = flag.String("subnets", "", "delegated subnets of all nodes, as a comma-separated `list`")
 	cooldown    = flag.Duration("cooldown", 5*time.Second, "delay before an address is reused")
 	criSocket   = flag.String("cri", "", "containerd's `socket`, to run pods that have an image under Kata")
 	switchFile  = flag.String("ovs", "", "JSON `file` that describes an Open vSwitch bridge")
@@ -48,6 +51,8 @@ var (
 type agent struct {
 	node *node
 	pods map[string]*worker
+	// specs holds the last result of readSpecs.
+	specs map[string]*spec
 	// invalid holds the text of each file that was rejected, so that it is reported once.
 	invalid map[string]string
 }
@@ -88,6 +93,9 @@ func runAgent() error {
 	for _, p := range pods {
 		a.startWorker(p)
 	}
+
+	// The first address table replaces that of the previous agent, so it must be complete as well.
+	a.reconcile()
 
 	go func() {
 		for range time.Tick(pollInterval) {
@@ -131,15 +139,31 @@ func (a *agent) reconcile() {
 		}
 	}
 
+	a.listPods(specs)
+
 	for uid, s := range specs {
-		if a.pods[uid] == nil && !addressInUse[s.endpoint.WorkloadIp] {
+		if s.isLocal() && a.pods[uid] == nil && !addressInUse[s.endpoint.WorkloadIp] {
 			addressInUse[s.endpoint.WorkloadIp] = true
 			a.startWorker(newPod(a.node, s))
 		}
 	}
 }
 
-// readSpecs returns the desired pods by UID. An invalid file leaves its pod as it is.
+// listPods publishes the addresses of all pods. This node's stay listed until they have stopped.
+// The files do not say when another node's pod is ready or has stopped, as a real platform would.
+// Supervisors skip a replica that refuses, and the subnets cover one that is still draining.
+func (a *agent) listPods(specs map[string]*spec) {
+	pods := podList{}
+	for _, w := range a.pods {
+		pods.add(w.spec, false)
+	}
+	for _, s := range specs {
+		pods.add(s, true)
+	}
+	a.node.table.setPods(pods)
+}
+
+// readSpecs returns the desired pods of all nodes by UID. An invalid file leaves its pod as it is.
 func (a *agent) readSpecs() (map[string]*spec, error) {
 	files, err := os.ReadDir(*podsDir)
 	if err != nil {
@@ -172,8 +196,12 @@ func (a *agent) readSpecs() (map[string]*spec, error) {
 		}
 		if w := a.pods[uid]; w != nil {
 			specs[uid] = w.spec
+		} else if previous := a.specs[uid]; previous != nil && !previous.isLocal() {
+			specs[uid] = previous
 		}
 	}
+
+	a.specs = specs
 	return specs, nil
 }
 

@@ -31,7 +31,11 @@ type account struct{ uid, gid int }
 var root = account{}
 
 func newNode() (*node, error) {
-	n := &node{table: newTable()}
+	subnets, err := parseSubnets(*subnetList)
+	if err != nil {
+		return nil, err
+	}
+	n := &node{table: newTable(subnets)}
 
 	program, err := exec.LookPath("nova-agent")
 	if err != nil {

@@ -28,9 +28,11 @@ var (
 type spec struct {
 	text               string
 	endpoint           *pb.Endpoint
+	node               string // empty for a pod of the agent that reads it
 	image              string // empty for a pod without a VM
 	command            []string
 	deriveDependencies bool
+	capture            bool // the app connects to any address, and sees those of its clients
 }
 
 // A savedPod lets the next agent resume a pod with the same generation and boot token.
@@ -43,9 +45,11 @@ type savedPod struct {
 func parseSpec(uid, text string) (*spec, error) {
 	var file struct {
 		Endpoint           json.RawMessage `json:"endpoint"`
+		Node               string          `json:"node"`
 		Image              string          `json:"image"`
 		Command            []string        `json:"command"`
 		DeriveDependencies bool            `json:"derive_dependencies"`
+		Capture            bool            `json:"capture"`
 	}
 	if err := decodeStrictly(text, &file); err != nil {
 		return nil, err
@@ -71,6 +75,8 @@ func parseSpec(uid, text string) (*spec, error) {
 		return nil, errors.New("the agent sets the state and the backend")
 	case e.Isolation != "shared":
 		return nil, errors.New(`isolation must be "shared": this agent starts no dedicated supervisors`)
+	case file.Node != "" && *nodeName == "":
+		return nil, errors.New("the pod names a node, so the agent needs -node")
 	case file.Image != "" && *criSocket == "":
 		return nil, errors.New("a pod with an image runs under Kata, so the agent needs -cri")
 	case file.Image == "" && *criSocket != "":
@@ -81,8 +87,19 @@ func parseSpec(uid, text string) (*spec, error) {
 		return nil, errors.New("command is required")
 	}
 
-	s := &spec{text: text, endpoint: e, image: file.Image, command: file.Command, deriveDependencies: file.DeriveDependencies}
-	return s, nil
+	return &spec{
+		text:               text,
+		endpoint:           e,
+		node:               file.Node,
+		image:              file.Image,
+		command:            file.Command,
+		deriveDependencies: file.DeriveDependencies,
+		capture:            file.Capture,
+	}, nil
+}
+
+func (s *spec) isLocal() bool {
+	return s.node == "" || s.node == *nodeName
 }
 
 func tenantOf(e *pb.Endpoint) string {

@@ -25,6 +25,6 @@ issue partner-ca partner URI:spiffe://partner/billing
 
 mkdir -p svids
 cp workload-ca.pem svids/bundle.pem
-for workload in orders web; do
+for workload in orders web redis; do
     issue workload-ca svids/$workload.shop "URI:spiffe://example.org/t/shop/w/$workload,DNS:$workload.shop.nova"
 done

@@ -41,6 +41,20 @@ fn go_agent_runs_behind_switch() {
 }
 
 #[test]
+#[ignore = "platform: needs Redis"]
+fn go_agent_runs_redis_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    prepare(&installation(), dir.path());
+    let scenarios = dir.path().join("scenarios");
+
+    let mut hosts = Command::new("unshare");
+    hosts.args(["--net", "--pid", "--fork", "--kill-child", "--mount-proc", "bash"]);
+    hosts.arg(scenarios.join("two-hosts.sh")).arg(scenarios.join("redis.sh"));
+    hosts.arg(root().join(SCRIPTS).join("host.sh")).arg(installation()).args(["timeout", TIMEOUT_SECONDS]);
+    run(&mut hosts);
+}
+
+#[test]
 #[ignore = "needs an installation"]
 fn documented_paths_are_installed() {
     let mut grep = Command::new("grep");
