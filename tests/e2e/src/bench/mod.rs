@@ -44,7 +44,7 @@ const DEFAULT_ROUNDS: usize = 5;
 /// Noisy cases that have a target get more rounds. Cases with long and steady rounds get fewer.
 const CASE_ROUNDS: [(usize, &[&str]); 2] = [
     (9, &["unique-path", "connections", "pair-tcp", "audit-budget"]),
-    (3, &["idle-mtls", "idle-proxy", "idle-tunnel", "idle-endpoints", "burst"]),
+    (3, &["idle-mtls", "idle-proxy", "idle-tunnel", "idle-endpoints", "addresses", "burst"]),
 ];
 
 /// Arguments of `nova-scenario bench`.

@@ -32,6 +32,8 @@ pub(super) enum Metric {
     Dials,
     ChecksPerSecond,
     CpuPercent,
+    /// The time to load a whole address table.
+    TableMs,
     RssMib,
     ReloadedRssMib,
     Errors,
@@ -85,6 +87,7 @@ impl Metric {
             Self::Dials => ("dials", 3),
             Self::ChecksPerSecond => ("checks/s", 0),
             Self::CpuPercent => ("% of a core", 2),
+            Self::TableMs => ("whole table ms", 0),
             Self::RssMib => ("RSS MiB", 0),
             Self::ReloadedRssMib => ("after 3 reloads", 0),
             Self::Errors => ("errors", 0),

@@ -126,10 +126,11 @@ impl Testbed {
             svids::write_pem(self.dir(), &format!("t/{name}"), &svid);
         }
 
-        let entries: String = endpoints.iter().map(|endpoint| format!("- {endpoint}\n")).collect();
+        let entries: String = endpoints.iter().map(|endpoint| format!("\n- {endpoint}")).collect();
+        let entries = if entries.is_empty() { " []" } else { &entries };
         Ok(fs::write(
             self.dir().join("endpoints.yaml"),
-            format!("trust_domain: {TRUST_DOMAIN}\nendpoints:\n{entries}"),
+            format!("trust_domain: {TRUST_DOMAIN}\nendpoints:{entries}\n"),
         )?)
     }
 
@@ -151,10 +152,19 @@ impl Testbed {
 
     /// Starts the supervisor with the bundle of serial 1. `extra_config` is merged into its configuration.
     pub(super) fn start_nova(&mut self, extra_config: &str) -> anyhow::Result<Proxy> {
+        self.start_supervisor(&supervisor_config().merge(extra_config))
+    }
+
+    /// Like [`Self::start_nova`], with the node agent at `socket` in place of the endpoints file.
+    pub(super) fn start_nova_with_agent(&mut self, socket: &str) -> anyhow::Result<Proxy> {
+        self.start_supervisor(&supervisor_config().control_socket(self.dir().join(socket)))
+    }
+
+    fn start_supervisor(&mut self, settings: &SupervisorConfig) -> anyhow::Result<Proxy> {
         self.publish_bundle(1)?;
         let program = self.program("nova-supervisor");
         let config = path_string(&self.dir().join("supervisor.toml"));
-        fs::write(&config, supervisor_config().merge(extra_config).to_string())?;
+        fs::write(&config, settings.to_string())?;
         let pid = self.start("supervisor", &[&program, "run", "--config", &config])?;
         let engine = self.wait_for_bundle(1)? + if self.engine.is_none() { " (default)" } else { "" };
         let version = format!("{} with {engine}", stdout(Command::new(&program).arg("--version"))?.trim());

@@ -1,7 +1,8 @@
-//! Scale benchmark: latency against load, and cost against connections, rules and endpoints.
+//! Scale benchmark: latency against load, and cost against connections, rules, endpoints and addresses.
 //!
 //! Parameters grow in equal steps or by equal factors, because the plots space them evenly.
 
+mod addresses;
 mod endpoints;
 pub(super) mod neighbour;
 
@@ -27,6 +28,7 @@ pub(super) const SUITE: Suite = Suite {
         Case { id: "connections", title: "Cost against busy connections", run: connections },
         Case { id: "rules", title: "Cost against rules", run: rules },
         Case { id: "idle-endpoints", title: "Cost against idle endpoints", run: endpoints::measure },
+        Case { id: "addresses", title: "Cost of moving ten pods, against the address table", run: addresses::measure },
         Case { id: "neighbour", title: "Latency beside another workload's bodies", run: neighbour::measure },
     ],
 };
