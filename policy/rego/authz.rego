@@ -147,6 +147,21 @@ candidates contains rule if {
 	source_ok(rule)
 }
 
+candidates contains rule if {
+	input.direction == "ingress"
+	input.peer_ca in {"", "spiffe"}
+	some table in ingress
+	some rule in table.tenants[caller_prefix]
+	source_ok(rule)
+}
+
+# The caller's ID without the name of its workload, as in "spiffe://DOMAIN/t/TENANT/w/".
+caller_prefix := trim_suffix(input.peer, name) if {
+	parts := split(input.peer, "/")
+	name := parts[count(parts) - 1]
+	name != ""
+}
+
 # External peers are looked up under their own CA, so a CA cannot assert the identities of another
 # CA or of the local trust domain.
 candidates contains rule if {

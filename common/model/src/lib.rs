@@ -67,7 +67,8 @@ pub use self::proxies::{MAX_TRUSTED_PROXIES, ProxyPeer, TrustedProxy, TrustedPro
 pub use self::read::read_labels;
 pub use self::tenant::{Ceiling, CeilingEntry, CeilingTarget, TenantSettings};
 pub use self::workload::{
-    DedicatedWorkload, Workload, WorkloadRef, parse_trust_domain, parse_workload_id, spiffe_id, tenant_of,
+    DedicatedWorkload, Workload, WorkloadRef, parse_trust_domain, parse_workload_id, spiffe_id, spiffe_id_prefix,
+    tenant_of,
 };
 pub use crate::protocol::{Mode, Protocol};
 

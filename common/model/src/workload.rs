@@ -148,7 +148,12 @@ pub fn parse_trust_domain(text: &str) -> Result<String, ValueError> {
 /// # Errors
 /// Fails if `trust_domain` is invalid.
 pub fn spiffe_id(trust_domain: &str, tenant: &TenantId, workload: &WorkloadId) -> Result<SpiffeId, InvalidIdError> {
-    SpiffeId::new(format!("spiffe://{trust_domain}/t/{tenant}/w/{workload}"))
+    SpiffeId::new(spiffe_id_prefix(trust_domain, tenant) + workload.as_str())
+}
+
+/// Returns the part of [`spiffe_id`] that all workloads of `tenant` share. Only the workload's name follows it.
+pub fn spiffe_id_prefix(trust_domain: &str, tenant: &TenantId) -> String {
+    format!("spiffe://{trust_domain}/t/{tenant}/w/")
 }
 
 /// Returns the tenant in `identity`, or `None` if it is not an identity of `workload`.

@@ -11,7 +11,7 @@ use nova_audit::{Direction, Phase};
 use nova_model::host::{Host, HostKind};
 
 use crate::condition::{self, ConditionScope, RuleEntry, all_hold};
-use crate::data::{AUDIT_RULE, CalleePort, Egress, ExternalPeers, IngressPort, NodeData};
+use crate::data::{AUDIT_RULE, CalleePort, Egress, ExternalPeers, IngressPort, NodeData, caller_prefix};
 use crate::decision::{Decision, DecisionReason};
 use crate::input::{Input, McpMessage, is_local_ca};
 use crate::path::Ambiguity;
@@ -207,6 +207,7 @@ fn ingress_rules<'d>(data: &'d NodeData, port: &'d IngressPort, input: &Input) -
         rules.extend(port.peer.get(peer).into_iter().flatten());
         let groups = data.caller_groups(input.subject(), peer).iter();
         rules.extend(groups.filter_map(|group| port.groups.get(group)).flatten());
+        rules.extend(caller_prefix(peer).and_then(|prefix| port.tenants.get(prefix)).into_iter().flatten());
     }
 
     if let Some(external) = input.peer_ca().and_then(|ca| port.external.get(ca)) {

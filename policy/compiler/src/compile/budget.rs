@@ -87,7 +87,7 @@ impl<'a> Budget<'a> {
         sides: impl Iterator<Item = usize>,
         groups: &Groups,
     ) -> Result<(), Problem> {
-        let selectors = sides.filter(|index| groups.all[*index].is_selector);
+        let selectors = sides.filter(|index| groups.all[*index].is_selector && !groups.all[*index].is_any_caller());
         let unpaid: Vec<_> = selectors.filter(|index| !self.groups.contains(&(charge.tenant, *index))).collect();
         let new_groups = unpaid.iter().map(|index| &groups.all[*index]);
         let members: usize = new_groups.map(|group| group.members.len() * (group.id.len() + 3)).sum();

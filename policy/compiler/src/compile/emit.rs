@@ -11,7 +11,7 @@ use nova_engine::data::{
 };
 use nova_engine::input::FilteredContent;
 use nova_model::host::Host;
-use nova_model::{Port, Workload};
+use nova_model::{Port, Workload, spiffe_id_prefix};
 use nova_proto::ids::TenantId;
 
 use super::fleet::{Fleet, Replica};
@@ -67,7 +67,8 @@ pub(super) fn node_data(
         let entry = RuleEntry { rank: *ranks.entry(index).or_insert(next), ..rule.entry.clone() };
         let peers =
             if subject.port.is_some() { resolved.callers } else { resolved.callees }.map(|peers| &groups[peers]);
-        peer_groups.extend(peers.filter(|group| group.is_selector).map(|group| ((tenant, &group.id), group)));
+        let listed = peers.filter(|group| group.is_selector && !group.is_any_caller());
+        peer_groups.extend(listed.map(|group| ((tenant, &group.id), group)));
 
         if let Some(port) = &subject.port {
             let ingress =
@@ -233,6 +234,10 @@ fn add_ingress(ingress: &mut IngressPort, rule: &Rule, callers: Option<&Group>, 
             for &member in callers.iter().flat_map(|group| &group.members) {
                 add_rule(ingress.peer.entry(fleet.workload(member).spiffe_id.to_string()).or_default(), entry);
             }
+        }
+        Source::Labels(labels) if labels.is_empty() => {
+            let prefix = spiffe_id_prefix(&fleet.trust_domain, rule.caller_tenant());
+            add_rule(ingress.tenants.entry(prefix).or_default(), entry);
         }
         Source::Labels(_) => {
             if let Some(group) = callers {

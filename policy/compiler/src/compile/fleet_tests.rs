@@ -88,6 +88,59 @@ fn cross_tenant_call_needs_both_rules() {
     }
 }
 
+const ADMITS_ALL_OF_A: &str =
+    "- {id: r, tenant: b, from: {tenant: a, workload: '*'}, to: {workload: api, port: web}}\n";
+
+#[test]
+fn any_caller_matches_whole_id() {
+    let (policy, _) = load(ADMITS_ALL_OF_A, &[("a/x", "n2", WEB), ("b/api", "n1", WEB)]);
+    let connect = |peer: Peer| Input::ingress_connect("b/api", "web", &peer, [10, 0, 0, 1].into());
+
+    for (id, expected) in [
+        ("spiffe://n/t/a/w/x", Connect),
+        ("spiffe://n/t/a/w/unlisted", Connect),
+        ("spiffe://n/t/b/w/x", NoGrant),
+        ("spiffe://n/t/aa/w/x", NoGrant),
+        ("spiffe://other/t/a/w/x", NoGrant),
+        ("spiffe://n.other/t/a/w/x", NoGrant),
+        ("spiffe://n/t/a/w", NoGrant),
+        ("spiffe://n/t/a/x/w", NoGrant),
+        ("spiffe://n/t/a/w/x/y", NoGrant),
+        ("spiffe://n/t/a/w/x/t/a/w/x", NoGrant),
+        ("spiffe://n/x/t/a/w/x", NoGrant),
+    ] {
+        let id = SpiffeId::new(id).unwrap();
+        let local = connect(Peer::Local(id.clone()));
+        assert_eq!(decide(&policy, &local), expected, "{id}");
+
+        let explanation = nova_engine::explain::explain(&policy, &local);
+        let passes = explanation.rules.iter().any(|rule| rule.matches);
+        assert_eq!(passes, expected == Connect, "{id}");
+
+        assert_eq!(decide(&policy, &connect(Peer::External { ca: "partner".into(), id })), NoGrant);
+    }
+
+    assert_eq!(decide(&policy, &connect(Peer::Anonymous)), NoGrant);
+}
+
+#[test]
+fn new_caller_affects_only_its_node() {
+    let own = "- {id: own, tenant: b, from: {workload: '*'}, to: {workload: api, port: web}}\n";
+    let rules = parse(&[ADMITS_ALL_OF_A, own].concat());
+    let rows = [("b/api", "n1", WEB), ("a/first", "n2", WEB), ("a/second", "n3", WEB), ("b/own", "n4", WEB)];
+    let table_of = |count: usize| nova_model::parse("endpoints.yaml", &table(&rows[..count])).unwrap();
+
+    let mut compiled = Compiled::new(&rules, &table_of(1));
+    let data = compiled.node_data("n1");
+    for count in 2..=rows.len() {
+        let affected = compiled.update(&rules, Some(&table_of(count)));
+        let nodes: Vec<_> = compiled.nodes().filter(|node| affected.contains(node)).collect();
+
+        assert_eq!(nodes, [rows[count - 1].1]);
+        assert_eq!(compiled.node_data("n1"), data);
+    }
+}
+
 #[test]
 fn alias_has_one_meaning_per_caller() {
     let rules = "

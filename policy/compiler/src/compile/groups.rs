@@ -86,6 +86,8 @@ impl Groups {
     }
 
     /// Resolves all groups against `next`. Returns those whose members differ from `previous`, with the old members.
+    ///
+    /// It omits a caller's `"*"`, whose members matter only on their own nodes.
     pub(super) fn refill(&mut self, previous: &Fleet, next: &Fleet) -> BTreeMap<usize, Vec<usize>> {
         let unchanged = previous.unchanged_workloads(next);
         self.by_member.clear();
@@ -96,7 +98,7 @@ impl Groups {
             self.fill(next, index);
 
             let after = self.all[index].members.iter().copied().map(Some);
-            if before.iter().map(|member| unchanged[*member]).ne(after) {
+            if !self.all[index].is_any_caller() && before.iter().map(|member| unchanged[*member]).ne(after) {
                 changed.insert(index, before);
             }
         }
@@ -133,6 +135,12 @@ impl Group {
     /// Returns whether the labels of a member's pod decide if the group applies to it.
     pub(super) fn has_labels(&self) -> bool {
         matches!(&self.selector, Selector::Labels(labels) if !labels.is_empty())
+    }
+
+    /// Returns whether the group is a caller's `"*"`. A callee matches it by the tenant in the caller's SPIFFE ID, so
+    /// the callee's data does not depend on the members.
+    pub(super) fn is_any_caller(&self) -> bool {
+        self.is_selector && self.port.is_none() && !self.has_labels()
     }
 
     /// Returns whether the group applies to this replica of a member.

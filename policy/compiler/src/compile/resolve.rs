@@ -106,7 +106,8 @@ impl Resolution {
     }
 
     fn emit(&mut self, prepared: &PreparedRule, resolved: Resolved, groups: &Groups, budget: &mut Budget<'_>) {
-        if resolved.sides().any(|side| groups.all[side].members.is_empty()) {
+        let mut sides = resolved.sides().map(|side| &groups.all[side]);
+        if sides.any(|group| group.members.is_empty() && !group.is_any_caller()) {
             return;
         }
 

@@ -301,6 +301,17 @@ fn add_ingress_cases<'d>(
         }
     }
 
+    for (prefix, rules) in &port.tenants {
+        let Ok(id) = SpiffeId::new(format!("{prefix}sample")) else { continue };
+        add_peer("caller's tenant", &Peer::Local(id.clone()), rules);
+        for ca in data.external_cas.keys() {
+            add_peer("tenant's ID from external CA", &external_peer(ca, id.clone()), &[]);
+        }
+
+        let Ok(longer) = SpiffeId::new(format!("{id}/sample")) else { continue };
+        add_peer("ID below a workload's", &Peer::Local(longer), &[]);
+    }
+
     for (ca, peers) in &port.external {
         for (id, rules) in &peers.exact {
             let Ok(id) = SpiffeId::new(id) else { continue };

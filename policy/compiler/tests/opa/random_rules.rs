@@ -28,7 +28,8 @@ credentials:
 - {name: mesh-u, tenant: u, form: svid, hosts: [api.example.com], owner: o}
 ";
 const PORTS: &str = "[{name: web, port: 443, mode: mtls, protocol: http}, {name: raw, port: 9000, mode: mtls}, {name: lb, port: 8080, mode: tls, protocol: http}, {name: rpc, port: 50051, mode: mtls, protocol: grpc}, {name: api, port: 8443, mode: tls, protocol: grpc}]";
-const WORKLOAD_SELECTORS: [&str; 7] = [
+const WORKLOAD_SELECTORS: [&str; 8] = [
+    "workload: '*'",
     "workload: w0",
     "workload: w1",
     "workload: w2",

@@ -22,6 +22,7 @@ pub use credential::{BodyKind, CredentialEntry, CredentialForm, InjectionPoints}
 pub use groups::{CalleePort, Peers};
 pub(crate) use lookup::bare_name;
 pub use lookup::{OTHER_PODS, pod_subject};
+pub(crate) use pairs::caller_prefix;
 pub use pairs::{
     DnsSuffix, Egress, EgressCidr, ExternalPeers, IcmpRange, InactiveTlsRule, IngressCidr, IngressPods, IngressPort,
     PrefixEntry, SuffixEntry,

@@ -125,6 +125,10 @@ pub struct IngressPort {
     /// Rules by group of callers.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub groups: BTreeMap<String, Vec<RuleEntry>>,
+    /// Rules for every workload of a tenant, by the prefix of their IDs: `spiffe://DOMAIN/t/TENANT/w/`. Exactly one path
+    /// segment must follow it.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub tenants: BTreeMap<String, Vec<RuleEntry>>,
     /// Rules for external peers, by CA name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub external: BTreeMap<String, ExternalPeers>,
@@ -140,15 +144,28 @@ pub struct IngressPort {
 }
 
 impl IngressPort {
+    /// Returns whether the port has a rule for workloads of the local trust domain.
+    pub fn admits_workloads(&self) -> bool {
+        let Self { peer, groups, tenants, external: _, cidr: _, pods: _, jwt: _ } = self;
+        !peer.is_empty() || !groups.is_empty() || !tenants.is_empty()
+    }
+
     /// Returns all rules, in unspecified order.
     pub(crate) fn rules(&self) -> impl Iterator<Item = &RuleEntry> {
-        let Self { peer, groups, external, cidr, pods, jwt } = self;
+        let Self { peer, groups, tenants, external, cidr, pods, jwt } = self;
 
         let cidr = cidr.iter().map(|entry| &entry.rules);
         let pods = pods.iter().map(|entry| &entry.rules);
-        let lists = peer.values().chain(groups.values()).chain(jwt.values()).chain(cidr).chain(pods);
+        let workloads = peer.values().chain(groups.values()).chain(tenants.values());
+        let lists = workloads.chain(jwt.values()).chain(cidr).chain(pods);
         lists.flatten().chain(external.values().flat_map(ExternalPeers::rules))
     }
+}
+
+/// Returns a SPIFFE ID without its last path segment, which is its key in [`IngressPort::tenants`].
+pub(crate) fn caller_prefix(id: &str) -> Option<&str> {
+    let (_, name) = id.rsplit_once('/')?;
+    if name.is_empty() { None } else { id.strip_suffix(name) }
 }
 
 /// The rules for peers authenticated by one external CA.

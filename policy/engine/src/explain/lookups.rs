@@ -8,7 +8,7 @@ use nova_audit::Direction;
 
 use super::format_destination;
 use crate::condition::{self, Check, ConditionScope};
-use crate::data::{Egress, ExternalPeers, NodeData, RuleEntry};
+use crate::data::{Egress, ExternalPeers, NodeData, RuleEntry, caller_prefix};
 use crate::input::{Input, LOCAL_CA, is_local_ca};
 use crate::reference;
 
@@ -105,6 +105,11 @@ fn add_ingress_lookups<'d>(data: &'d NodeData, input: &Input, lookups: &mut Look
         for (group, rules) in &port.groups {
             let ok = data.caller_groups(input.subject(), peer).contains(group);
             let check = Check::new("peer", group.as_str(), input.peer(), ok);
+            add_lookup(lookups, rules, input, vec![same_port.clone(), own_ca.clone(), check]);
+        }
+
+        for (prefix, rules) in &port.tenants {
+            let check = Check::new("peer", format!("{prefix}*"), input.peer(), caller_prefix(peer) == Some(prefix));
             add_lookup(lookups, rules, input, vec![same_port.clone(), own_ca.clone(), check]);
         }
 

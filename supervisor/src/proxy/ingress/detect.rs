@@ -60,7 +60,7 @@ impl<'a> Detector<'a> {
             admitted.addresses = admitted.workloads;
 
             for table in policy.data().port_tables(&subject, port.name.as_str()) {
-                admitted.workloads |= !table.peer.is_empty() || !table.groups.is_empty();
+                admitted.workloads |= table.admits_workloads();
                 admitted.external |= !table.external.is_empty();
                 admitted.addresses |= !table.cidr.is_empty();
                 admitted.pods |= !table.pods.is_empty();
