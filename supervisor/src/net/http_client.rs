@@ -5,7 +5,7 @@
 //! zeroized on drop, since it may be a secret.
 
 use std::path::PathBuf;
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ use zeroize::Zeroizing;
 use crate::net::direct;
 use crate::tls::{ALPN_HTTP1, ExternalRoots, TlsVersions, client_config_for_external, with_client_certificate};
 
-trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(crate) trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
 
@@ -68,6 +68,16 @@ pub(crate) struct FetchResponse {
     pub is_truncated: bool,
 }
 
+/// An HTTP/1.1 connection that can carry several requests in a row. It spawns no task, so only a request notices that
+/// the server has closed it.
+pub(crate) struct ServiceConnection<T: AsyncRead + AsyncWrite = Box<dyn Transport>> {
+    sender: http1::SendRequest<Full<Bytes>>,
+    /// `None` once the connection has ended.
+    driver: Option<Pin<Box<Driver<T>>>>,
+}
+
+type Driver<T> = http1::Connection<TokioIo<T>, Full<Bytes>>;
+
 /// A failure to obtain a response.
 #[derive(Debug, Error)]
 pub(crate) enum FetchError {
@@ -89,17 +99,32 @@ pub(crate) enum FetchError {
 impl RemoteService {
     /// Sends a GET request for the configured path.
     pub(crate) async fn get(&self, headers: HeaderMap, limits: FetchLimits) -> Result<FetchResponse, FetchError> {
-        let mut request = Request::get(self.url.path.as_str()).body(Bytes::new()).map_err(unreachable_error)?;
-        *request.headers_mut() = headers;
-        self.send(request, limits).await
+        self.send(self.get_request(headers)?, limits).await
     }
 
-    /// Sends a request with an origin-form target. Fails if no response is received, but not on an HTTP error status.
+    /// Like [`Self::get`], on a connection from [`Self::open`].
+    pub(crate) async fn get_on(
+        &self,
+        connection: &mut ServiceConnection,
+        headers: HeaderMap,
+        limits: FetchLimits,
+    ) -> Result<FetchResponse, FetchError> {
+        let request = self.with_host_header(self.get_request(headers)?)?;
+        connection.send(request, limits).await
+    }
+
+    /// Sends a request with an origin-form target, on a new connection. Fails if no response is received, but not on an
+    /// HTTP error status.
     pub(crate) async fn send(&self, request: Request<Bytes>, limits: FetchLimits) -> Result<FetchResponse, FetchError> {
         let request = self.with_host_header(request)?;
+        self.open(limits).await?.send(request, limits).await
+    }
+
+    /// Opens a connection.
+    pub(crate) async fn open(&self, limits: FetchLimits) -> Result<ServiceConnection, FetchError> {
         let connect = tokio::time::timeout(limits.connect_timeout, self.connect());
         let stream = connect.await.map_err(|_| FetchError::TimedOut)??;
-        exchange(stream, request, limits).await
+        ServiceConnection::new(stream).await
     }
 
     /// Returns the URL without its path, for use in messages.
@@ -111,6 +136,12 @@ impl RemoteService {
         }
     }
 
+    fn get_request(&self, headers: HeaderMap) -> Result<Request<Bytes>, FetchError> {
+        let mut request = Request::get(self.url.path.as_str()).body(Bytes::new()).map_err(unreachable_error)?;
+        *request.headers_mut() = headers;
+        Ok(request)
+    }
+
     /// Inserts `Host` as the first header.
     fn with_host_header(&self, request: Request<Bytes>) -> Result<Request<Bytes>, FetchError> {
         let host = HeaderValue::from_str(&self.url.authority).map_err(unreachable_error)?;
@@ -120,8 +151,6 @@ impl RemoteService {
         Ok(Request::from_parts(head, body))
     }
 
-    /// Opens a new connection for each request. A long poll would occupy one anyway, and reconnecting picks up a
-    /// replaced server.
     async fn connect(&self) -> Result<Box<dyn Transport>, FetchError> {
         match &self.url.transport {
             ServiceTransport::Unix(path) => {
@@ -162,32 +191,49 @@ impl RemoteService {
     }
 }
 
+impl<T: AsyncRead + AsyncWrite + Unpin> ServiceConnection<T> {
+    async fn new(stream: T) -> Result<Self, FetchError> {
+        let (sender, driver) = http1::handshake(TokioIo::new(stream)).await.map_err(unreachable_error)?;
+        Ok(Self { sender, driver: Some(Box::pin(driver)) })
+    }
+
+    async fn send(&mut self, request: Request<Bytes>, limits: FetchLimits) -> Result<FetchResponse, FetchError> {
+        let mut response = pin!(receive(&mut self.sender, request, limits));
+
+        if let Some(driver) = &mut self.driver {
+            tokio::select! {
+                biased;
+                response = &mut response => return response,
+                // The request or its response body reports any error.
+                _ = driver => self.driver = None,
+            }
+        }
+
+        response.await
+    }
+}
+
 /// Sends one HTTP/1.1 request on `stream`, reads the response, and closes the stream. It spawns no task.
 pub(crate) async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     request: Request<Bytes>,
     limits: FetchLimits,
 ) -> Result<FetchResponse, FetchError> {
-    let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(unreachable_error)?;
-    let mut response = pin!(receive(sender, request, limits));
-
-    tokio::select! {
-        biased;
-        response = &mut response => return response,
-        // The request or its response body reports any error.
-        _ = connection => {}
-    }
-
-    response.await
+    ServiceConnection::new(stream).await?.send(request, limits).await
 }
 
 async fn receive(
-    mut sender: http1::SendRequest<Full<Bytes>>,
+    sender: &mut http1::SendRequest<Full<Bytes>>,
     request: Request<Bytes>,
     limits: FetchLimits,
 ) -> Result<FetchResponse, FetchError> {
     let deadline = Instant::now() + limits.response_timeout;
-    let response = timeout_at(deadline, sender.send_request(request.map(Full::new))).await;
+    let send = async {
+        sender.ready().await?;
+        sender.send_request(request.map(Full::new)).await
+    };
+
+    let response = timeout_at(deadline, send).await;
     let (head, body) = response.map_err(|_| FetchError::TimedOut)?.map_err(unreachable_error)?.into_parts();
     let body = timeout_at(deadline, read_body(&head.headers, body, limits.max_body_bytes)).await;
 

@@ -207,7 +207,7 @@ fn rejects_304_to_unconditional_request() {
     server.set_handler(serve(client.node.bundle(5, ONLY_A), "five"));
     client.wait_active(5);
 
-    // A rejected bundle's ETag is not kept, so a 304 from a cache cannot mask the failure.
+    // A rejected bundle is fetched again without its ETag, so a 304 from a cache cannot mask the failure.
     server.set_handler(serve(b"not a bundle".to_vec(), "bad"));
     client.wait_rejected("bad_archive");
     let before = client.failures("server_status");
@@ -248,4 +248,41 @@ fn keeps_long_polling_after_bare_304() {
     server.set_handler(|_, stream| respond(stream, "304 Not Modified", "", b""));
     server.requests.lock().unwrap().clear();
     client.wait_until("the feed polls again", || server.requests.lock().unwrap().len() >= 3);
+}
+
+#[test]
+fn polls_on_one_connection_until_it_closes() {
+    let (server, client) = server_with_serial_5();
+    let failures = client.failures("server_unreachable");
+
+    // Each connection is closed without notice after five polls.
+    let polls = Arc::<Mutex<Vec<usize>>>::default();
+    let log = Arc::clone(&polls);
+    server.set_handler(move |_, mut stream| {
+        let mut count = 1;
+        respond(stream.try_clone().unwrap(), "304 Not Modified", "", b"");
+        while count < 5 && read_raw_head(&mut stream).is_ok_and(|head| !head.is_empty()) {
+            respond(stream.try_clone().unwrap(), "304 Not Modified", "", b"");
+            count += 1;
+        }
+        log.lock().unwrap().push(count);
+    });
+
+    client.wait_until("three connections have ended", || polls.lock().unwrap().len() >= 3);
+    assert_eq!(polls.lock().unwrap()[..3], [5, 5, 5]);
+    assert_eq!(client.failures("server_unreachable"), failures);
+}
+
+#[test]
+fn replacement_of_rejected_bundle_skips_backoff() {
+    let hour = Duration::from_hours(1);
+    let timing = FetchTiming { initial_backoff: hour, max_backoff: hour, timeout: TIMEOUT, ..fast_timing() };
+    let (server, client) = BundleServer::with_timing(timing, serve(b"not a bundle".to_vec(), "bad"));
+
+    client.wait_until("the feed polls again", || server.requests.lock().unwrap().len() >= 3);
+    assert_eq!(client.failures("bad_archive"), 1);
+    assert!(client.feed.status(SystemTime::now()).last_error.is_some(), "a 304 should not clear the failure");
+
+    server.set_handler(serve(client.node.bundle(5, ONLY_A), "five"));
+    client.wait_active(5);
 }

@@ -74,6 +74,7 @@ fn start_nginx(fixture: &Fixture, port: u16) -> KillOnDrop {
     let dir = fixture.path("").display().to_string();
     let server = fs::read_to_string(workspace_root().join("deploy/nginx/bundles.conf")).unwrap();
     let server = server.replace("/etc/nova/bundles/", &dir).replace("/srv/nova/bundles", &format!("{dir}out"));
+    let server = server.replace("/var/log/nginx/", &dir);
     let server = server.replace("listen 8443", &format!("listen 127.0.0.1:{port}"));
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|kind| format!("{kind}_temp_path tmp;"));
     let http = format!("access_log off; {}\n{server}", temporary.concat());

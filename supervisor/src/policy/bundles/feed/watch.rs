@@ -7,6 +7,7 @@ use std::time::SystemTime;
 use nova_daemon::file_watch::PollTimer;
 use nova_daemon::secrets;
 use nova_supervisor_config::{BundleSource, HttpSource};
+use tokio::time::{Instant, sleep, sleep_until};
 
 use super::loader::Loader;
 use super::{BundleFeed, FeedOutcome};
@@ -55,41 +56,54 @@ impl BundleFeed {
 
     /// Polls the server forever. Any failure only causes a backoff.
     async fn fetch_loop(self: &Arc<Self>, source: &HttpSource, loader: &Loader) {
-        let server = BundleClient::new(source, &self.timing);
+        let mut server = BundleClient::new(source, &self.timing);
         let mut etag = None;
         let mut failures = 0_u32;
+        let mut rejections = 0_u32;
         // Only a 200 response shows this, because a 304 need not have a content type (RFC 9110, section 15.4.5).
         let mut long_poll = false;
+        // Set while the server's bundle is rejected. It is fetched again at that time, since the keys, clock or disk may
+        // have been fixed. Until then the polls go on, so that its replacement does not wait for the backoff.
+        let mut retry_at: Option<Instant> = None;
+
         loop {
-            let started = tokio::time::Instant::now();
-            let succeeded = match server.fetch(etag.as_ref()).await {
-                Ok(Fetched::NotModified) => {
-                    lock(&self.state).clear_error();
-                    true
-                }
-                Ok(Fetched::Bundle { bytes, etag: new_etag, supports_long_poll }) => {
-                    long_poll = supports_long_poll;
-                    let feed = Arc::clone(self);
-                    let outcome = loader.run(move || feed.offer(&bytes, SystemTime::now())).await;
-                    let succeeded = matches!(outcome, Some(FeedOutcome::Activated(_) | FeedOutcome::Unchanged));
-                    // Forget the ETag of a rejected bundle so that it is fetched again. The keys, clock or disk may
-                    // have been fixed by then.
-                    etag = if succeeded { new_etag } else { None };
-                    succeeded
-                }
+            let started = Instant::now();
+            if retry_at.is_some_and(|time| time <= started) {
+                etag = None;
+            }
+
+            let fetched = match server.fetch(etag.as_ref()).await {
+                Ok(fetched) => fetched,
                 Err(error) => {
                     self.reject(&BundleLoadError::Fetch(error), SystemTime::now());
-                    false
+                    failures = failures.saturating_add(1);
+                    sleep(self.timing.backoff(failures)).await;
+                    continue;
                 }
             };
+            failures = 0;
 
-            failures = if succeeded { 0 } else { failures.saturating_add(1) };
-            let next_fetch = match (succeeded, long_poll) {
-                (false, _) => tokio::time::Instant::now() + self.timing.backoff(failures),
-                (true, true) => started + self.timing.min_interval,
-                (true, false) => started + jitter(self.timing.interval),
-            };
-            tokio::time::sleep_until(next_fetch).await;
+            match fetched {
+                Fetched::NotModified if retry_at.is_some() => {}
+                Fetched::NotModified => lock(&self.state).clear_error(),
+                Fetched::Bundle { bytes, etag: new_etag, supports_long_poll } => {
+                    long_poll = supports_long_poll;
+                    etag = new_etag;
+
+                    let feed = Arc::clone(self);
+                    let outcome = loader.run(move || feed.offer(&bytes, SystemTime::now())).await;
+                    let is_accepted = matches!(outcome, Some(FeedOutcome::Activated(_) | FeedOutcome::Unchanged));
+                    rejections = if is_accepted { 0 } else { rejections.saturating_add(1) };
+                    retry_at = if is_accepted { None } else { Some(Instant::now() + self.timing.backoff(rejections)) };
+                }
+            }
+
+            let interval = if long_poll { self.timing.min_interval } else { jitter(self.timing.interval) };
+            match retry_at {
+                // Without an ETag, every poll would load the rejected bundle again.
+                Some(time) if etag.is_none() => sleep_until(time).await,
+                _ => sleep_until(started + interval).await,
+            }
         }
     }
 

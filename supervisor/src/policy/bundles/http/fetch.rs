@@ -1,4 +1,4 @@
-//! A single request to a bundle server.
+//! The requests to a bundle server, which share one connection.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -9,10 +9,11 @@ use http::{HeaderMap, StatusCode};
 use nova_daemon::error_chain::format_error_chain;
 use nova_identity::read_secret;
 use nova_supervisor_config::HttpSource;
+use tokio::time::Instant;
 use zeroize::Zeroizing;
 
-use super::{BundleFetchError, FetchTiming};
-use crate::net::http_client::{FetchError, FetchLimits, FetchResponse, RemoteService};
+use super::{BundleFetchError, FetchTiming, jitter};
+use crate::net::http_client::{FetchError, FetchLimits, FetchResponse, RemoteService, ServiceConnection};
 use crate::policy::bundles::MAX_BUNDLE_BYTES;
 
 /// The content type with which a server signals long polling support in OPA's bundle protocol.
@@ -20,6 +21,8 @@ const LONG_POLL_CONTENT_TYPE: &str = "application/vnd.openpolicyagent.bundles";
 const ACCEPTED_TYPES: &str = "application/gzip, application/vnd.openpolicyagent.bundles";
 /// Longer ETags are ignored.
 const MAX_ETAG_LEN: usize = 1024;
+/// Maximum age of a connection. Only a new one notices a replaced certificate, CA or DNS record.
+const MAX_CONNECTION_AGE: Duration = Duration::from_mins(10);
 
 pub(crate) enum Fetched {
     /// The ETag still matches, so there is no new bundle.
@@ -33,6 +36,13 @@ pub(crate) struct BundleClient {
     token_file: Option<PathBuf>,
     wait: Duration,
     timeout: Duration,
+    /// The connection of the last request, if that succeeded. A handshake costs a server far more than a poll.
+    idle: Option<KeptConnection>,
+}
+
+struct KeptConnection {
+    connection: ServiceConnection,
+    expires: Instant,
 }
 
 impl BundleClient {
@@ -46,11 +56,12 @@ impl BundleClient {
             token_file,
             wait: poll_wait,
             timeout: timing.timeout,
+            idle: None,
         }
     }
 
     /// Sends one request, and waits for at most the long poll time plus the timeout.
-    pub(crate) async fn fetch(&self, etag: Option<&HeaderValue>) -> Result<Fetched, BundleFetchError> {
+    pub(crate) async fn fetch(&mut self, etag: Option<&HeaderValue>) -> Result<Fetched, BundleFetchError> {
         let limits = FetchLimits {
             connect_timeout: self.timeout,
             response_timeout: self.wait + self.timeout,
@@ -62,8 +73,28 @@ impl BundleClient {
             headers.insert(AUTHORIZATION, read_token(path)?);
         }
 
-        let response = self.service.get(headers, limits).await.map_err(|error| self.map_error(error))?;
-        self.parse_response(response, etag.is_some())
+        let (response, connection) = self.send(headers, limits).await.map_err(|error| self.map_error(error))?;
+        let fetched = self.parse_response(response, etag.is_some())?;
+        self.idle = Some(connection);
+        Ok(fetched)
+    }
+
+    async fn send(
+        &mut self,
+        headers: HeaderMap,
+        limits: FetchLimits,
+    ) -> Result<(FetchResponse, KeptConnection), FetchError> {
+        if let Some(mut kept) = self.idle.take().filter(|kept| Instant::now() < kept.expires) {
+            match self.service.get_on(&mut kept.connection, headers.clone(), limits).await {
+                // A server may close an idle connection at any time, and a GET can be repeated (RFC 9112, section 9.3.1).
+                Err(FetchError::Unreachable(_)) => {}
+                result => return Ok((result?, kept)),
+            }
+        }
+
+        let mut connection = self.service.open(limits).await?;
+        let response = self.service.get_on(&mut connection, headers, limits).await?;
+        Ok((response, KeptConnection { connection, expires: Instant::now() + jitter(MAX_CONNECTION_AGE) }))
     }
 
     fn request_headers(&self, etag: Option<&HeaderValue>) -> HeaderMap {

@@ -26,7 +26,8 @@ pub struct FetchTiming {
     /// Backoff after the first failure. Doubles with each further one.
     pub initial_backoff: Duration,
     pub max_backoff: Duration,
-    /// Polling interval for a server without long polling.
+    /// Maximum polling interval for a server without long polling. With the time to load a bundle, the default stays
+    /// below a second.
     pub interval: Duration,
     /// Minimum time between requests, which prevents a busy loop if the server ends long polls immediately.
     pub min_interval: Duration,
@@ -39,7 +40,7 @@ impl Default for FetchTiming {
         Self {
             initial_backoff: Duration::from_secs(1),
             max_backoff: Duration::from_secs(60),
-            interval: Duration::from_secs(10),
+            interval: Duration::from_millis(900),
             min_interval: Duration::from_millis(500),
             timeout: Duration::from_secs(20),
         }
