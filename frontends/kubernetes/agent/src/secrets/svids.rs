@@ -23,8 +23,11 @@ use nova_daemon::clock::Deadline;
 use nova_kube_api::names::{SVID_SIGNER, WORKLOAD_ANNOTATION};
 use nova_proto::ids::WorkloadKey;
 use rcgen::{CertificateParams, KeyPair};
-use rustls::pki_types::CertificateDer;
+use rustls::RootCertStore;
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::ParsedCertificate;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -95,9 +98,10 @@ impl Svids {
         let share = 0.4 + 0.1 * f64::from(*leaf.last()?) / 255.0;
         let midpoint = written + not_after.duration_since(written).unwrap_or_default().mul_f64(share);
 
-        // New roots may not include the issuer.
-        let has_new_roots = modified(&self.layout.roots()) > Some(written);
-        let renew_at = if has_new_roots { SystemTime::UNIX_EPOCH } else { midpoint };
+        // An SVID that is still trusted keeps its schedule. Otherwise all SVIDs of the cluster would be renewed at once.
+        let roots = self.layout.roots();
+        let has_lost_root = modified(&roots) > Some(written) && verify_chain(&path, &roots).is_err();
+        let renew_at = if has_lost_root { SystemTime::UNIX_EPOCH } else { midpoint };
         Some(Validity { not_after, renew_at })
     }
 
@@ -202,6 +206,19 @@ async fn create_request(
 
     let created = timeout(CREATE_TIMEOUT, api.create(&PostParams::default(), &request)).await??;
     Ok(created)
+}
+
+/// Checks that the SVID in the file `svid` leads to one of the certificates in the file `roots`.
+fn verify_chain(svid: &Path, roots: &Path) -> anyhow::Result<()> {
+    let mut store = RootCertStore::empty();
+    store.add_parsable_certificates(CertificateDer::pem_file_iter(roots)?.flatten());
+
+    let chain = CertificateDer::pem_file_iter(svid)?.collect::<Result<Vec<_>, _>>()?;
+    let (leaf, intermediates) = chain.split_first().context("the file has no certificate")?;
+    let leaf = ParsedCertificate::try_from(leaf)?;
+
+    let algorithms = rustls::crypto::aws_lc_rs::default_provider().signature_verification_algorithms.all;
+    Ok(verify_server_cert_signed_by_trust_anchor(&leaf, &store, intermediates, UnixTime::now(), algorithms)?)
 }
 
 fn modified(path: &Path) -> Option<SystemTime> {

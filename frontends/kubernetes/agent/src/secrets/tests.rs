@@ -5,6 +5,7 @@ use std::process::Command;
 
 use nova_kube_api::sealed::SealedCredential;
 use nova_testkit::pki::fake_spire::FakeSpireAgent;
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 
 use super::*;
 
@@ -135,17 +136,34 @@ fn other_namespace_cannot_open_credential() {
     assert!(is_empty(&dir.path().join("credentials")));
 }
 
+/// Returns a CA whose certificate has the default name, so that only its key tells it from another.
+fn new_ca(parent: Option<&CertifiedIssuer<'_, KeyPair>>) -> CertifiedIssuer<'static, KeyPair> {
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+
+    let key = KeyPair::generate().unwrap();
+    match parent {
+        Some(parent) => CertifiedIssuer::signed_by(params, key, parent).unwrap(),
+        None => CertifiedIssuer::self_signed(params, key).unwrap(),
+    }
+}
+
 #[test]
-fn renews_before_half_life_or_after_new_roots() {
+fn renews_before_half_life_or_without_its_root() {
     let dir = tmpfs();
     let secrets = open(dir.path());
     let svids = &secrets.svids;
     let holder = Holder { workload: "shop/web".parse().unwrap(), is_dedicated: false };
     let now = SystemTime::now();
-    let key = rcgen::KeyPair::generate().unwrap();
-    let mut params = rcgen::CertificateParams::default();
+
+    let old_root = new_ca(None);
+    let new_root = new_ca(None);
+    let intermediate = new_ca(Some(&old_root));
+
+    let key = KeyPair::generate().unwrap();
+    let mut params = CertificateParams::default();
     params.not_after = (now + Duration::from_secs(1000)).into();
-    let pem = key.serialize_pem() + &params.self_signed(&key).unwrap().pem();
+    let pem = key.serialize_pem() + &params.signed_by(&key, &intermediate).unwrap().pem() + &intermediate.pem();
 
     let write = |path: &Path, text: &str, time| {
         files::write(path, text.as_bytes(), 0o600, None).unwrap();
@@ -153,10 +171,14 @@ fn renews_before_half_life_or_after_new_roots() {
     };
 
     write(&svids.layout.svid(&holder), &pem, now);
-    write(&svids.layout.roots(), "old", now);
-    let delay = svids.validity(&holder).unwrap().renew_at.duration_since(now).unwrap();
+    write(&svids.layout.roots(), &old_root.pem(), now);
+    let scheduled = svids.validity(&holder).unwrap().renew_at;
+    let delay = scheduled.duration_since(now).unwrap();
     assert!((399..=500).contains(&delay.as_secs()), "{delay:?}");
 
-    write(&svids.layout.roots(), "new", now + Duration::from_secs(1));
+    write(&svids.layout.roots(), &(new_root.pem() + &old_root.pem()), now + Duration::from_secs(1));
+    assert_eq!(svids.validity(&holder).unwrap().renew_at, scheduled);
+
+    write(&svids.layout.roots(), &new_root.pem(), now + Duration::from_secs(2));
     assert!(svids.validity(&holder).unwrap().renew_at < now);
 }
