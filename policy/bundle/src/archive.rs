@@ -12,6 +12,8 @@ use super::{BundleError, MAX_COMPRESSED, MAX_ENTRIES, MAX_UNPACKED};
 
 /// Maximum length of an entry name, in bytes.
 const MAX_NAME_LEN: usize = 512;
+/// The default level takes about twice as long, for a bundle that is only a few percent smaller.
+const COMPRESSION: Compression = Compression::new(4);
 
 /// Unpacks a bundle into a map from name to contents. Names are relative, with no leading `./`.
 pub(super) fn unpack(bundle: &[u8]) -> Result<BTreeMap<String, Vec<u8>>, BundleError> {
@@ -54,7 +56,7 @@ pub(super) fn unpack(bundle: &[u8]) -> Result<BTreeMap<String, Vec<u8>>, BundleE
 
 /// Packs files into a bundle. The output is deterministic.
 pub(super) fn pack(files: &BTreeMap<String, Vec<u8>>) -> std::io::Result<Vec<u8>> {
-    let mut builder = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::default()));
+    let mut builder = tar::Builder::new(GzEncoder::new(Vec::new(), COMPRESSION));
     for (name, content) in files {
         let mut header = tar::Header::new_ustar();
         header.set_entry_type(EntryType::Regular);
