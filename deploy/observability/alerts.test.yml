@@ -247,6 +247,38 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'nova_controller_input_errors{job="table"}', values: 1x10}
+      - {series: 'nova_controller_invalid_objects{job="table"}', values: 0x10}
+      - {series: 'nova_controller_rules_over_limit{job="table"}', values: 0x10}
+      - {series: 'nova_controller_input_errors{job="file"}', values: 0x10}
+      - {series: 'nova_controller_invalid_objects{job="file"}', values: 1x10}
+      - {series: 'nova_controller_rules_over_limit{job="file"}', values: 0x10}
+      - {series: 'nova_controller_input_errors{job="tenant"}', values: 0x10}
+      - {series: 'nova_controller_invalid_objects{job="tenant"}', values: 0x10}
+      - {series: 'nova_controller_rules_over_limit{job="tenant"}', values: 1x10}
+      - {series: 'nova_controller_input_errors{job="repaired"}', values: 1x2 0x8}
+      - {series: 'nova_controller_invalid_objects{job="repaired"}', values: 0x10}
+      - {series: 'nova_controller_rules_over_limit{job="repaired"}', values: 0x10}
+    alert_rule_test:
+      - {alertname: NovaControllerInputRejected, eval_time: 4m}
+      - alertname: NovaControllerInputRejected
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: table}
+            exp_annotations:
+              summary: table has input that is invalid or exceeds a limit, and does not apply it.
+              runbook_url: docs/operations/runbook.md#novacontrollerinputrejected
+          - exp_labels: {severity: warning, job: file}
+            exp_annotations:
+              summary: file has input that is invalid or exceeds a limit, and does not apply it.
+              runbook_url: docs/operations/runbook.md#novacontrollerinputrejected
+          - exp_labels: {severity: warning, job: tenant}
+            exp_annotations:
+              summary: tenant has input that is invalid or exceeds a limit, and does not apply it.
+              runbook_url: docs/operations/runbook.md#novacontrollerinputrejected
+
+  - interval: 1m
+    input_series:
       - {series: 'nova_endpoint_status{tenant="t",workload="a",phase="UNHEALTHY"}', values: 1x30}
       - {series: 'nova_endpoint_healthy{tenant="t",workload="a"}', values: 0x30}
       - {series: 'nova_endpoint_status{tenant="t",workload="one-left",pod="1",phase="UNHEALTHY"}', values: 1x30}

@@ -188,6 +188,17 @@ groups:
           summary: "{{ $labels.job }} keeps failing to publish."
           runbook_url: docs/operations/runbook.md#novacontrollererrors
 
+      - alert: NovaControllerInputRejected
+        expr: |
+          max by (job) (
+            nova_controller_input_errors + nova_controller_invalid_objects + nova_controller_rules_over_limit
+          ) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has input that is invalid or exceeds a limit, and does not apply it."
+          runbook_url: docs/operations/runbook.md#novacontrollerinputrejected
+
   - name: nova-workloads
     rules:
       # Endpoints that drain are leaving on purpose.

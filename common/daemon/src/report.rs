@@ -29,7 +29,7 @@ pub struct Diagnostic {
     pub code: Option<DiagnosticCode>,
 }
 
-/// The kinds of [`Diagnostic`] whose remedy depends on the platform.
+/// The kinds of [`Diagnostic`] that another component counts, or whose remedy depends on the platform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DiagnosticCode {
@@ -49,6 +49,8 @@ pub enum DiagnosticCode {
     PortProtocol,
     /// `from` or `to` names no kind of peer, or several.
     PeerKind,
+    /// The rule takes its tenant or its pair over a limit, and is omitted.
+    LimitExceeded,
 }
 
 impl fmt::Display for Diagnostic {

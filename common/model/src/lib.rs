@@ -79,8 +79,8 @@ use crate::yaml::{Position, Reader};
 ///
 /// In a bundle it stands for the node's own trust domain, since no other party can own an `.invalid` name.
 pub const DEV_TRUST_DOMAIN: &str = "dev.invalid";
-/// Maximum number of endpoints in a table.
-pub const MAX_ENDPOINTS: usize = 20_000;
+/// Maximum number of endpoints in one file.
+pub const MAX_ENDPOINTS: usize = 100_000;
 
 /// A validated endpoints or placements file.
 #[derive(Debug, Clone, PartialEq)]

@@ -10,7 +10,9 @@
 pub mod compile;
 pub mod controller;
 pub mod import;
+mod listing;
 pub mod publish;
+pub mod queue;
 pub mod renewal;
 pub mod review;
 pub mod rules;
@@ -22,3 +24,4 @@ pub mod spec;
 mod testing;
 #[cfg(test)]
 mod tests;
+pub mod workloads;

@@ -8,6 +8,7 @@ use nova_engine::data::NodeData;
 use nova_engine::engine::{LoadError, Policy, TestVector, VECTORS_FILE, WASM_ENTRY_POINT, WASM_FILE};
 use nova_engine::site::SITE_DIR;
 use nova_engine::{REGO, WASM, rego_digest};
+use nova_model::DEV_TRUST_DOMAIN;
 use thiserror::Error;
 
 use crate::compile::{self, CompileOptions, SourceText, sample_vectors, test_vectors};
@@ -92,8 +93,14 @@ pub fn build_tested_bundle(
     options: &PublishOptions<'_>,
 ) -> Result<Vec<u8>, PublishError> {
     let bundle = build_bundle_with_vectors(data, &sample_vectors(data), engine, options)?;
-    Policy::load_tested(nova_engine::dangerous_unverified(&bundle)?, &data.trust_domain)?;
+    self_test(&bundle)?;
     Ok(bundle)
+}
+
+/// Loads and tests a bundle as a node in its trust domain would.
+pub(crate) fn self_test(bundle: &[u8]) -> Result<(), PublishError> {
+    Policy::load_tested(nova_engine::dangerous_unverified(bundle)?, DEV_TRUST_DOMAIN)?;
+    Ok(())
 }
 
 /// Builds a signed bundle from compiled data for the given engine, with all its [test vectors](test_vectors).
@@ -108,6 +115,22 @@ pub fn build_bundle_with_engine(
 /// Builds a signed bundle whose self-test consists of `vectors`, for a publisher that knows which rules are new.
 pub fn build_bundle_with_vectors(
     data: &NodeData,
+    vectors: &[TestVector],
+    engine: EngineKind,
+    options: &PublishOptions<'_>,
+) -> Result<Vec<u8>, PublishError> {
+    pack(data, data_file(data)?, vectors, engine, options)
+}
+
+/// Returns the contents of a bundle's `data.json`.
+pub(crate) fn data_file(data: &NodeData) -> Result<Vec<u8>, PublishError> {
+    Ok(serde_json::to_vec(&BTreeMap::from([("nova", data)]))?)
+}
+
+/// Builds a signed bundle. `json` is the result of [`data_file`] for `data`.
+pub(crate) fn pack(
+    data: &NodeData,
+    json: Vec<u8>,
     vectors: &[TestVector],
     engine: EngineKind,
     options: &PublishOptions<'_>,
@@ -130,7 +153,7 @@ pub fn build_bundle_with_vectors(
     }
 
     let mut files = BTreeMap::from([
-        ("data.json".to_owned(), serde_json::to_vec(&BTreeMap::from([("nova", data)]))?),
+        ("data.json".to_owned(), json),
         (REGO_FILE.to_owned(), REGO.as_bytes().to_vec()),
         (VECTORS_FILE.to_owned(), serde_json::to_vec(vectors)?),
     ]);

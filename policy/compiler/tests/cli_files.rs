@@ -101,9 +101,9 @@ fn rejects_non_regular_input_files() {
 
     for bad in ["in", "/dev/zero", "."] {
         for command in [
-            // A directory is valid as --rules.
+            // A directory is valid as --rules and as --workloads.
             format!("lint --rules {} --workloads endpoints.yaml", bad.replace('.', "in")),
-            format!("lint --rules rules.yaml --workloads {bad}"),
+            format!("lint --rules rules.yaml --workloads {}", bad.replace('.', "in")),
             format!("bundle verify {bad} --keys keys.json"),
             format!("bundle verify b.tar.gz --keys {bad}"),
             format!("bundle inspect {bad}"),

@@ -1,11 +1,12 @@
 //! The `controller` command.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
 
 use clap::Args;
 use ipnet::IpNet;
@@ -21,7 +22,7 @@ use nova_policy::controller::{
 };
 use nova_policy::publish::EngineKind;
 use nova_proto::admin::Problem;
-use tokio::task::JoinError;
+use tokio::task::{JoinError, spawn_blocking};
 
 use super::{EXIT_HELD, files, time};
 
@@ -30,7 +31,7 @@ pub(super) struct ControllerArgs {
     /// Directory of rules files (*.yaml), or one file
     #[arg(long)]
     rules: PathBuf,
-    /// Workload table: endpoints.yaml or placements.yaml
+    /// Workload table: a directory of TENANT.yaml files, or one file
     #[arg(long)]
     workloads: PathBuf,
     /// Rego module in the package nova.site, which can only deny (repeatable)
@@ -162,46 +163,72 @@ async fn serve(
     nova_daemon::process::watchdog::notify_ready();
     tokio::select! {
         () = shutdown.wait() => nova_daemon::process::watchdog::notify_stopping(),
-        error = watch(controller, reporter) => return Err(error.into()),
+        Err(error) = watch(controller, reporter) => return Err(error.into()),
     }
 
     Ok(())
 }
 
-/// Polls and reconciles until that panics.
-async fn watch(mut controller: DirectoryController, reporter: Arc<Reporter>) -> JoinError {
+/// Polls, plans and publishes until one of them panics.
+async fn watch(mut controller: DirectoryController, reporter: Arc<Reporter>) -> Result<Infallible, JoinError> {
     let mut timer = PollTimer::default();
 
     // This only notes the versions, so that a file which is being written now is not read.
     controller.poll(false, time::now_ms());
     loop {
-        let is_settled = timer.wait().await;
-        let reporter = Arc::clone(&reporter);
-        let step = tokio::task::spawn_blocking(move || {
-            if controller.poll(is_settled, time::now_ms()) {
-                let started = Instant::now();
-                reporter.record(controller.reconcile(time::now_ms()), started.elapsed());
-            }
-            controller
+        let is_interrupted = Arc::new(AtomicBool::new(false));
+        let publishing = spawn_blocking({
+            let reporter = Arc::clone(&reporter);
+            let is_interrupted = Arc::clone(&is_interrupted);
+            move || publish(controller, &reporter, &is_interrupted)
         });
 
-        controller = match step.await {
-            Ok(controller) => controller,
-            Err(error) => return error,
-        };
+        let is_settled = timer.wait().await;
+        is_interrupted.store(true, Ordering::Relaxed);
+        let idle = publishing.await?;
+
+        let reporter = Arc::clone(&reporter);
+        controller = spawn_blocking(move || plan(idle, &reporter, is_settled)).await?;
     }
 }
 
-impl Reporter {
-    fn record(&self, result: Result<Outcome, DirectoryError>, duration: Duration) {
-        let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
-        stats.duration.observe(&duration_buckets(), duration);
-        stats.error = result.as_ref().err().map(|error| format_error_chain(error));
+fn plan(mut controller: DirectoryController, reporter: &Reporter, is_settled: bool) -> DirectoryController {
+    if controller.poll(is_settled, time::now_ms())
+        && let Err(error) = controller.plan(time::now_ms())
+    {
+        reporter.record_failure(&error);
+    }
+    controller
+}
 
-        let Ok(outcome) = result else {
-            stats.failures += 1;
-            return tracing::error!("failed to reconcile, retrying: {}", stats.error.as_deref().unwrap_or_default());
-        };
+fn publish(
+    mut controller: DirectoryController,
+    reporter: &Reporter,
+    is_interrupted: &AtomicBool,
+) -> DirectoryController {
+    let result = controller.publish(|| is_interrupted.load(Ordering::Relaxed));
+    match result.and_then(|()| controller.report()) {
+        Ok(Some(outcome)) => reporter.record(outcome),
+        Ok(None) => {}
+        Err(error) => reporter.record_failure(&error),
+    }
+    controller
+}
+
+impl Reporter {
+    fn record_failure(&self, error: &DirectoryError) {
+        let message = format_error_chain(error);
+        tracing::error!("failed to reconcile, retrying: {message}");
+
+        let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        stats.failures += 1;
+        stats.error = Some(message);
+    }
+
+    fn record(&self, outcome: Outcome) {
+        let mut stats = self.stats.lock().unwrap_or_else(PoisonError::into_inner);
+        stats.duration.observe(&duration_buckets(), outcome.duration);
+        stats.error = None;
 
         for (object, approver) in &outcome.status.approved {
             tracing::info!(object, approver, "change approved");
@@ -211,7 +238,8 @@ impl Reporter {
             tracing::info!(
                 written = outcome.written.len(),
                 total = outcome.bundles.len(),
-                ?duration,
+                pending = outcome.pending,
+                duration = ?outcome.duration,
                 "published bundles"
             );
         }
@@ -224,7 +252,7 @@ impl Reporter {
         stats.written += outcome.written.len() as u64;
         stats.failures += outcome.status.failed.len() as u64;
 
-        if outcome.status.failed.is_empty() {
+        if outcome.status.failed.is_empty() && outcome.pending == 0 {
             stats.last_success = outcome.time;
         }
 
@@ -232,7 +260,7 @@ impl Reporter {
         stats.last = Some(outcome);
     }
 
-    fn warnings_of(&self, Outcome { status, bundles, .. }: &Outcome) -> BTreeSet<String> {
+    fn warnings_of(&self, Outcome { status, pending, bundles, .. }: &Outcome) -> BTreeSet<String> {
         let problems = status.objects.values().flat_map(|object| &object.problems).chain(&status.problems);
         let mut warnings: BTreeSet<_> = problems.map(ToString::to_string).collect();
         warnings.extend(status.failed.iter().map(|(id, error)| format!("failed to publish bundle {id}: {error}")));
@@ -253,7 +281,7 @@ impl Reporter {
             ));
         }
 
-        if bundles.is_empty() && status.failed.is_empty() {
+        if bundles.is_empty() && *pending == 0 && status.failed.is_empty() {
             warnings.insert("no bundles: set `node` in the workload table, or pass --node".to_owned());
         }
 
@@ -297,6 +325,7 @@ impl Component for Reporter {
         gauge("held_objects", "Changes that wait for approval.", status.held.len() as u64);
         gauge("invalid_objects", "Objects whose declaration is invalid.", status.invalid_count() as u64);
         gauge("rules_with_warnings", "Valid rules that do not fit the workload table.", status.warning_count() as u64);
+        gauge("rules_over_limit", "Rules that are omitted because of a limit.", status.over_limit_count() as u64);
         gauge("input_errors", "Errors in input files that belong to no object.", status.problems.len() as u64);
         gauge("bundles", "Bundles in the output directory.", bundles.len() as u64);
 

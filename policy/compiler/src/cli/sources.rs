@@ -14,6 +14,7 @@ use nova_policy::controller::list_rule_files;
 use nova_policy::review::{IneffectiveLimit, ineffective_limits, plaintext_warnings};
 use nova_policy::rules::{self, MAX_PEM_BYTES, Proposal, RuleSet, SourceText};
 use nova_policy::site::SiteFiles;
+use nova_policy::workloads;
 
 use super::{EXIT_INVALID, files};
 
@@ -23,7 +24,7 @@ pub(super) struct SourceArgs {
     /// Rules file or directory (as for every input file, - reads standard input)
     #[arg(long)]
     rules: PathBuf,
-    /// Workload table: endpoints.yaml or placements.yaml
+    /// Workload table: one file, or a directory of TENANT.yaml files
     #[arg(long)]
     workloads: PathBuf,
     /// Rego module in the package nova.site, which can only deny (repeatable)
@@ -96,6 +97,10 @@ impl SourceArgs {
     }
 
     fn read_table(&self) -> anyhow::Result<(Table, Report)> {
+        if self.workloads.is_dir() {
+            return read_table_directory(&self.workloads);
+        }
+
         let name = self.workloads.display().to_string();
         let bytes = files::read(&self.workloads)?;
         Ok(match report::decode_utf8(&name, &bytes) {
@@ -103,6 +108,20 @@ impl SourceArgs {
             Err(report) => (Table::new(DEV_TRUST_DOMAIN, Vec::new()), report),
         })
     }
+}
+
+/// Parses the files of all tenants.
+fn read_table_directory(dir: &Path) -> anyhow::Result<(Table, Report)> {
+    let paths = workloads::list_files(dir).with_context(|| format!("cannot read {}", dir.display()))?;
+    let contents = paths.iter().map(|path| files::read(path)).collect::<anyhow::Result<Vec<_>>>()?;
+
+    let mut texts = Vec::new();
+    for (path, bytes) in paths.into_iter().zip(&contents) {
+        let text = report::decode_utf8(&path.display().to_string(), bytes);
+        texts.push((path, text));
+    }
+
+    Ok(workloads::parse_directory(&texts))
 }
 
 /// Parses a rules file, or all rules files of a directory.

@@ -11,13 +11,18 @@ use crate::rules::{match_by_key, unmatched};
 #[must_use]
 pub struct AffectedNodes {
     pub(super) is_all: bool,
-    nodes: BTreeSet<String>,
+    pub(super) nodes: BTreeSet<String>,
 }
 
 impl AffectedNodes {
     /// Returns whether the data of `node` may have changed.
     pub fn contains(&self, node: &str) -> bool {
         self.is_all || self.nodes.contains(node)
+    }
+
+    /// Returns the nodes, or `None` if all are affected.
+    pub(crate) fn named(&self) -> Option<&BTreeSet<String>> {
+        if self.is_all { None } else { Some(&self.nodes) }
     }
 
     /// Adds the nodes of some rows. A row without a node belongs to every node.

@@ -68,6 +68,7 @@ struct Claim<'a> {
 }
 
 /// An interned [`Claim`].
+#[derive(Clone)]
 pub(super) struct InternedClaim {
     setting: &'static SharedSetting,
     value: usize,

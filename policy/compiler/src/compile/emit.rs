@@ -96,7 +96,7 @@ pub(super) fn node_data(
     data
 }
 
-fn base_node_data(rules: &RuleSet, trust_domain: &str, node: &str) -> NodeData {
+pub(super) fn base_node_data(rules: &RuleSet, trust_domain: &str, node: &str) -> NodeData {
     let encode = |der: &Vec<u8>| STANDARD.encode(der);
     let cas = rules.external_cas.iter();
     NodeData {

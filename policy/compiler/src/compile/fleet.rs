@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
+use std::sync::Arc;
 
 use nova_engine::data::TenantEntry;
 use nova_model::{Port, Protocol, Table, TenantSettings, Workload};
 use nova_proto::ids::PodUid;
 
 /// The workloads of a table, identified by their index in the order of tenant and name.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Fleet {
     pub(super) trust_domain: String,
     pub(super) tenants: BTreeMap<String, TenantSettings>,
@@ -22,26 +23,39 @@ pub(super) struct Fleet {
     by_node: BTreeMap<Option<String>, Vec<(usize, usize)>>,
 }
 
-#[derive(PartialEq)]
+#[derive(Clone, PartialEq)]
 pub(super) struct Replica {
-    pub(super) workload: Workload,
+    pub(super) workload: Arc<Workload>,
     pub(super) pod_uid: PodUid,
-    node: Option<String>,
+    pub(super) node: Option<String>,
 }
 
 impl Fleet {
     pub(super) fn new(table: &Table) -> Self {
-        let mut rows: BTreeMap<(&str, &str), Vec<Replica>> = BTreeMap::new();
+        let mut rows = Vec::with_capacity(table.endpoints.len());
         for row in &table.endpoints {
-            let workload = &row.endpoint.workload;
-            let replicas = rows.entry(key(workload)).or_insert_with(|| Vec::with_capacity(1));
-            replicas.push(Replica {
-                workload: workload.clone(),
-                pod_uid: row.endpoint.pod_uid.clone(),
-                node: row.node.clone(),
-            });
+            let workload = Arc::new(row.endpoint.workload.clone());
+            rows.push(Replica { workload, pod_uid: row.endpoint.pod_uid.clone(), node: row.node.clone() });
         }
-        let replicas: Vec<_> = rows.into_values().collect();
+
+        let fleet = Self::with_replicas(table.trust_domain.clone(), table.tenants.clone(), rows);
+        Self { lists_every_pod: table.lists_every_pod, ..fleet }
+    }
+
+    pub(super) fn with_replicas(
+        trust_domain: String,
+        tenants: BTreeMap<String, TenantSettings>,
+        mut rows: Vec<Replica>,
+    ) -> Self {
+        rows.sort_by(|left, right| key(&left.workload).cmp(&key(&right.workload)));
+
+        let mut replicas: Vec<Vec<Replica>> = Vec::new();
+        for row in rows {
+            match replicas.last_mut() {
+                Some(last) if key(&last[0].workload) == key(&row.workload) => last.push(row),
+                _ => replicas.push(vec![row]),
+            }
+        }
 
         let mut by_label = HashMap::<_, Vec<_>>::new();
         let mut by_node = BTreeMap::<_, Vec<_>>::new();
@@ -57,14 +71,7 @@ impl Fleet {
         for members in by_label.values_mut() {
             members.dedup();
         }
-        Self {
-            trust_domain: table.trust_domain.clone(),
-            tenants: table.tenants.clone(),
-            lists_every_pod: table.lists_every_pod,
-            replicas,
-            by_label,
-            by_node,
-        }
+        Self { trust_domain, tenants, lists_every_pod: false, replicas, by_label, by_node }
     }
 
     /// Returns one replica, for the attributes that all of them share: tenant, name and SPIFFE ID.
@@ -73,7 +80,7 @@ impl Fleet {
     }
 
     pub(super) fn replicas(&self, index: usize) -> impl Iterator<Item = &Workload> {
-        self.replicas[index].iter().map(|replica| &replica.workload)
+        self.replicas[index].iter().map(|replica| &*replica.workload)
     }
 
     pub(super) fn pods(&self, index: usize) -> &[Replica] {

@@ -15,6 +15,7 @@ use crate::rules::{Destination, Incompatibility, PortPattern, Rule, Source, call
 const MAX_MISMATCHES: usize = 8;
 
 /// The workloads that one side of a rule selects.
+#[derive(Clone)]
 pub(super) struct Group {
     /// The key in the node data: `tenant/name` for a named workload, and the selector otherwise.
     pub(super) id: String,
@@ -38,13 +39,14 @@ pub(super) struct Mismatch {
 }
 
 /// Selects the ports to which a rule applies.
+#[derive(Clone)]
 pub(super) struct PortFilter {
     pub(super) name: PortPattern,
     rule: Arc<Rule>,
 }
 
 /// All groups, identified by index.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Groups {
     pub(super) all: Vec<Group>,
     /// Groups by definition and excluded ports, which can differ between two versions of a rule.
@@ -52,6 +54,7 @@ pub(super) struct Groups {
     by_member: HashMap<usize, Vec<usize>>,
 }
 
+#[derive(Clone)]
 enum Selector {
     Name(WorkloadId),
     Labels(BTreeMap<String, String>),

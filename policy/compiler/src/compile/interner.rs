@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 /// A set of strings, numbered from 0 in the order of their first use.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Interner(HashMap<String, usize>);
 
 impl Interner {

@@ -14,6 +14,7 @@
 mod affected;
 mod any_port;
 mod budget;
+mod by_tenant;
 mod ceiling;
 mod conflicts;
 mod emit;
@@ -25,6 +26,7 @@ mod resolve;
 mod samples;
 
 pub use affected::AffectedNodes;
+pub(crate) use by_tenant::{CompiledTenants, NodeParts, TenantTables, common_data};
 pub use ceiling::{Excess, ceiling_warnings, excess, forbidden_tokens};
 pub use samples::{sample_vectors, test_vectors};
 
@@ -56,7 +58,7 @@ pub struct CompileOptions {
 /// Rules resolved against a workload table, from which the data of any node can be emitted.
 ///
 /// A rule that does not fit the workloads is reported, and grants nothing where it does not fit.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Compiled {
     /// The objects other than rules.
     definitions: RuleSet,
@@ -76,37 +78,7 @@ impl Compiled {
 
     /// Replaces the rules, and the table if one is given. The result is the same as that of [`Self::new`].
     pub fn update(&mut self, rules: &RuleSet, table: Option<&Table>) -> AffectedNodes {
-        let mut affected = AffectedNodes::default();
-        let mut changed_groups = BTreeMap::new();
-        let previous_fleet = table.map(|table| std::mem::replace(&mut self.fleet, Fleet::new(table)));
-        if let Some(previous) = &previous_fleet {
-            affected.is_all = previous.trust_domain != self.fleet.trust_domain;
-            affected.add_nodes(previous.changed_nodes(&self.fleet));
-
-            for tenant in previous.tenants.keys().chain(self.fleet.tenants.keys()) {
-                if previous.tenant_entry(tenant) != self.fleet.tenant_entry(tenant) {
-                    affected.add_workloads(&self.fleet, &Vec::from_iter(self.fleet.in_tenant(tenant)));
-                }
-            }
-
-            changed_groups = self.groups.refill(previous, &self.fleet);
-            for members in changed_groups.values() {
-                affected.add_workloads(previous, members);
-            }
-        }
-
-        affected.is_all |= !has_same_definitions(&self.definitions, rules);
-        let previous = self.resolve(rules);
-
-        let is_changed = |group| changed_groups.contains_key(&group);
-        for group in affected_groups(&previous.rules, &self.resolution.rules, is_changed) {
-            affected.add_workloads(&self.fleet, &self.groups.all[group].members);
-        }
-
-        if self.rules.is_mostly_stale() {
-            *self = Self::with_fleet(rules, std::mem::take(&mut self.fleet));
-        }
-        affected
+        self.update_fleet(rules, table.map(Fleet::new))
     }
 
     /// Returns the problems of each rule, in rule order.
@@ -135,6 +107,40 @@ impl Compiled {
     pub fn node_data(&self, node: &str) -> NodeData {
         let local = self.local(node);
         emit::node_data(&self.definitions, &self.fleet, &self.groups.all, &self.rules.all, &self.resolution, local)
+    }
+
+    fn update_fleet(&mut self, rules: &RuleSet, fleet: Option<Fleet>) -> AffectedNodes {
+        let mut affected = AffectedNodes::default();
+        let mut changed_groups = BTreeMap::new();
+        let previous_fleet = fleet.map(|fleet| std::mem::replace(&mut self.fleet, fleet));
+        if let Some(previous) = &previous_fleet {
+            affected.is_all = previous.trust_domain != self.fleet.trust_domain;
+            affected.add_nodes(previous.changed_nodes(&self.fleet));
+
+            for tenant in previous.tenants.keys().chain(self.fleet.tenants.keys()) {
+                if previous.tenant_entry(tenant) != self.fleet.tenant_entry(tenant) {
+                    affected.add_workloads(&self.fleet, &Vec::from_iter(self.fleet.in_tenant(tenant)));
+                }
+            }
+
+            changed_groups = self.groups.refill(previous, &self.fleet);
+            for members in changed_groups.values() {
+                affected.add_workloads(previous, members);
+            }
+        }
+
+        affected.is_all |= !has_same_definitions(&self.definitions, rules);
+        let previous = self.resolve(rules);
+
+        let is_changed = |group| changed_groups.contains_key(&group);
+        for group in affected_groups(&previous.rules, &self.resolution.rules, is_changed) {
+            affected.add_workloads(&self.fleet, &self.groups.all[group].members);
+        }
+
+        if self.rules.is_mostly_stale() {
+            *self = Self::with_fleet(rules, std::mem::take(&mut self.fleet));
+        }
+        affected
     }
 
     fn with_fleet(rules: &RuleSet, fleet: Fleet) -> Self {

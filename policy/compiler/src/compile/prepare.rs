@@ -13,6 +13,7 @@ use crate::rules::{PeerTenant, Rule, Source, match_rules};
 const MAX_REPLACED_RULES: usize = 1_000;
 
 /// A rule with everything that resolving it needs, so that a pass over all rules rarely has to read one.
+#[derive(Clone)]
 pub(super) struct PreparedRule {
     pub(super) rule: Arc<Rule>,
     /// A number that changes whenever the rule does, apart from its location.
@@ -32,7 +33,7 @@ pub(super) struct PreparedRule {
 }
 
 /// The prepared rules, in file order.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct PreparedRules {
     pub(super) all: Vec<PreparedRule>,
     /// The strings in the charges.

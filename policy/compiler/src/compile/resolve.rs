@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use nova_daemon::report::Diagnostic;
+use nova_daemon::report::{Diagnostic, DiagnosticCode};
 
 use super::budget::{Budget, Problem};
 use super::conflicts::Conflicts;
@@ -25,7 +25,7 @@ pub(super) struct Resolved {
 }
 
 /// The rules to emit, in file order, and the problems with the others.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Resolution {
     pub(super) rules: Vec<Resolved>,
     pub(super) problems: Vec<(Arc<Rule>, Diagnostic)>,
@@ -74,8 +74,8 @@ impl Resolution {
             let result = budget.charge_evaluation(rule, charge);
             let is_inactive = result.is_err();
 
-            if let Err((message, remedy)) = result {
-                resolution.report(rule, message, remedy);
+            if let Err(problem) = result {
+                resolution.report_limit(rule, problem);
             }
             if !is_inactive || rule.adds_tls() {
                 resolution.emit(prepared, Resolved { is_inactive, ..resolved }, groups, &mut budget);
@@ -113,8 +113,13 @@ impl Resolution {
 
         match budget.charge_size(prepared.charge, resolved.sides(), groups) {
             Ok(()) => self.rules.push(resolved),
-            Err((message, remedy)) => self.report(&prepared.rule, message, remedy),
+            Err(problem) => self.report_limit(&prepared.rule, problem),
         }
+    }
+
+    fn report_limit(&mut self, rule: &Arc<Rule>, (message, remedy): Problem) {
+        let code = Some(DiagnosticCode::LimitExceeded);
+        self.problems.push((Arc::clone(rule), Diagnostic { code, ..rule.diagnostic(message, remedy.to_owned()) }));
     }
 
     fn report(&mut self, rule: &Arc<Rule>, message: String, remedy: impl Into<String>) {

@@ -8,21 +8,28 @@ use nova_engine::data::NodeData;
 /// The tenants whose rules a bundle omits, each with the reason.
 pub(super) type Excluded = BTreeMap<String, String>;
 
-/// Builds `data`. If that fails, excludes each tenant whose rules fail on their own, and then the largest tenants until
-/// the rest builds.
-///
-/// # Errors
-///
-/// Fails if the bundle does not build even without any rules.
+/// Builds `data`, and calls [`isolate`] if that fails.
 pub(super) fn build_isolated<T, E: std::error::Error>(
     data: &NodeData,
     build: impl Fn(&NodeData) -> Result<T, E>,
 ) -> Result<(T, Excluded), E> {
-    let mut error = match build(data) {
-        Ok(bundle) => return Ok((bundle, Excluded::new())),
-        Err(error) => error,
-    };
+    match build(data) {
+        Ok(bundle) => Ok((bundle, Excluded::new())),
+        Err(error) => isolate(data, error, build),
+    }
+}
 
+/// Builds a part of `data`, whose whole has failed with `error`. Excludes each tenant whose rules fail on their own, and
+/// then the largest tenants until the rest builds.
+///
+/// # Errors
+///
+/// Fails if the bundle does not build even without any rules.
+pub(super) fn isolate<T, E: std::error::Error>(
+    data: &NodeData,
+    mut error: E,
+    build: impl Fn(&NodeData) -> Result<T, E>,
+) -> Result<(T, Excluded), E> {
     let empty = build(&select_tenants(data, |_| false))?;
     let tenants: BTreeSet<&str> = data.workloads.values().map(|entry| entry.tenant.as_str()).collect();
 

@@ -4,25 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::str::FromStr;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc;
 
 use aws_lc_rs::digest;
 use nova_bundle::SigningKey;
-use nova_engine::data::NodeData;
 use nova_engine::{REGO, WASM};
 use nova_proto::ids::WorkloadKey;
 use serde::{Deserialize, Serialize};
 
 use super::isolate::Excluded;
-use crate::publish::{EngineKind, PublishError, PublishOptions};
+use crate::publish::EngineKind;
 use crate::renewal::{Renewal, next_serial, plausible_serial};
 
 /// Seconds for which a bundle without workloads is still renewed, beyond one lifetime. A node that is offline for
 /// longer has no usable grants left, unless its `stale_grace` is longer too.
 const VACANT_RETENTION: u64 = 7 * 24 * 3600;
-/// Maximum number of bundles that are built at once. Each needs as much memory as it does on a node.
-const MAX_THREADS: usize = 4;
 
 /// The `node.id` of a supervisor. It is also a safe file name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -70,110 +65,83 @@ pub struct Signer<'a> {
 }
 
 /// The highest serial so far, and the latest version of each bundle.
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    durable: DurableLedger,
+    records: BTreeMap<BundleId, Record>,
+}
+
+/// The part of the [`Ledger`] that must be stored before a bundle is signed. Losing a [`Record`] only causes its bundle
+/// to be signed again.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Ledger {
+pub(super) struct DurableLedger {
     serial: u64,
-    bundles: BTreeMap<BundleId, Record>,
     /// The time since which each bundle has had no workloads, in Unix seconds.
     vacant: BTreeMap<BundleId, u64>,
 }
 
+/// The latest version of one bundle.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Record {
+pub(super) struct Record {
     /// Digest of everything that the bundle was built from, except for the time.
-    inputs: String,
-    sha256: String,
-    #[serde(rename = "fresh")]
-    renewal: Renewal,
+    pub(super) inputs: String,
+    /// Digest of the inputs that it shares with all other bundles.
+    pub(super) common_inputs: String,
+    pub(super) sha256: String,
+    pub(super) renewal: Renewal,
     /// The tenants that were left out. `inputs` covers their rules too, so they are tried again only after a change or
     /// at renewal.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    excluded: Excluded,
-    /// Whether `inputs` is known to match the current data and signer.
-    #[serde(skip)]
-    is_checked: bool,
+    pub(super) excluded: Excluded,
+    /// Whether it has passed its self-test.
+    pub(super) is_tested: bool,
 }
-
-/// The bundles that may have to be signed, and the serial that is reserved for them.
-pub(super) struct Batch {
-    candidates: Vec<Candidate>,
-    serial: u64,
-    /// The time of signing, in Unix seconds.
-    pub(super) now: u64,
-}
-
-struct Candidate {
-    id: BundleId,
-    /// The digest of the inputs of the stored bundle, if it is intact and not due for renewal.
-    stored_inputs: Option<String>,
-}
-
-/// A bundle file and the tenants that it leaves out.
-pub(super) type BuildResult = Result<(Vec<u8>, Excluded), PublishError>;
 
 impl Ledger {
-    /// Notes that the data or the signer of some bundles may have changed.
-    pub(super) fn invalidate(&mut self, is_affected: impl Fn(&BundleId) -> bool) {
-        for (id, record) in &mut self.bundles {
-            record.is_checked &= !is_affected(id);
-        }
+    pub(super) fn new(durable: DurableLedger, records: BTreeMap<BundleId, Record>) -> Self {
+        Self { durable, records }
     }
 
-    /// Reserves a serial for each of `ids` that was invalidated, is not stored as last signed, or is due for renewal.
-    /// The ledger must be persisted before the batch is signed.
-    pub(super) fn reserve(&mut self, ids: Vec<BundleId>, stored: &StoredBundles, now_ms: u64) -> Batch {
-        let now = now_ms / 1000;
-        let mut candidates = Vec::new();
-        for id in ids {
-            let is_stored = |record: &&Record| stored.get(&id).is_some_and(|stored| stored.sha256 == record.sha256);
-            let usable = self.bundles.get(&id).filter(is_stored).filter(|record| !record.renewal.is_due(now));
-            if !usable.is_some_and(|record| record.is_checked) {
-                candidates.push(Candidate { id, stored_inputs: usable.map(|record| record.inputs.clone()) });
-            }
-        }
-
-        if !candidates.is_empty() {
-            // The store covers for a lost ledger, and both cover for a clock that was set back.
-            let highest = stored.values().map(|bundle| bundle.serial).fold(self.serial, u64::max);
-            self.serial = next_serial(highest, now_ms);
-        }
-
-        Batch { candidates, serial: self.serial, now }
+    pub(super) fn durable(&self) -> &DurableLedger {
+        &self.durable
     }
 
-    /// Signs the bundles of `batch` that are not current after all, and passes each to `publish` once it is built.
-    pub(super) fn sign(
-        &mut self,
-        batch: &Batch,
-        signer: &Signer<'_>,
-        data: impl Fn(&BundleId) -> NodeData + Sync,
-        build: impl Fn(&NodeData, &PublishOptions<'_>) -> BuildResult + Sync,
-        mut publish: impl FnMut(&BundleId, Result<Vec<u8>, PublishError>),
-    ) {
-        let Batch { serial, now, .. } = *batch;
-        let Signer { key, key_id, lifetime, .. } = *signer;
-        let options = PublishOptions { key, key_id, serial, now, expires_in: lifetime };
-        let signer_digest = signer.digest();
+    /// Returns the serial that was last reserved.
+    pub(super) fn serial(&self) -> u64 {
+        self.durable.serial
+    }
 
-        let build_if_changed = |Candidate { id, stored_inputs }: &Candidate| {
-            let data = data(id);
-            // The data has only string keys, so it always serializes.
-            let contents = serde_json::to_vec(&(&data, &data.site_modules)).unwrap_or_default();
-            let inputs = sha256(&[signer_digest.as_bytes(), &contents]);
-            if stored_inputs.as_ref() == Some(&inputs) { None } else { Some((inputs, build(&data, &options))) }
-        };
+    /// Reserves a serial above that of every bundle so far.
+    pub(super) fn reserve(&mut self, stored: &StoredBundles, now_ms: u64) {
+        // The store covers for a lost ledger, and both cover for a clock that was set back.
+        let highest = stored.values().map(|bundle| bundle.serial).fold(self.durable.serial, u64::max);
+        self.durable.serial = next_serial(highest, now_ms);
+    }
 
-        map_parallel(&batch.candidates, build_if_changed, |Candidate { id, .. }, built| match built {
-            None => _ = self.bundles.entry(id.clone()).and_modify(|record| record.is_checked = true),
-            Some((inputs, Ok((bundle, excluded)))) => {
-                let renewal = Renewal::new(now, lifetime, renewal_jitter(id));
-                let record = Record { inputs, sha256: sha256(&[&bundle]), renewal, excluded, is_checked: true };
-                self.bundles.insert(id.clone(), record);
-                publish(id, Ok(bundle));
-            }
-            Some((_, Err(error))) => publish(id, Err(error)),
-        });
+    pub(super) fn record(&self, id: &BundleId) -> Option<&Record> {
+        self.records.get(id)
+    }
+
+    /// Returns the record of a bundle that is stored as last signed, and is not due for renewal.
+    pub(super) fn intact(&self, id: &BundleId, stored: &StoredBundles, now: u64) -> Option<&Record> {
+        let record = self.records.get(id)?;
+        let is_intact = stored.get(id)?.sha256 == record.sha256 && !record.renewal.is_due(now);
+        is_intact.then_some(record)
+    }
+
+    pub(super) fn insert(&mut self, id: BundleId, record: Record) {
+        self.records.insert(id, record);
+    }
+
+    pub(super) fn remove(&mut self, id: &BundleId) {
+        self.records.remove(id);
+    }
+
+    pub(super) fn set_tested(&mut self, id: &BundleId) {
+        if let Some(record) = self.records.get_mut(id) {
+            record.is_tested = true;
+        }
     }
 
     /// Returns the bundles to keep current and those to delete. A bundle that is no longer wanted stays for a while,
@@ -184,32 +152,33 @@ impl Ledger {
         stored: &StoredBundles,
         lifetime: u64,
         now: u64,
-    ) -> (Vec<BundleId>, Vec<BundleId>) {
-        let unwanted = self.bundles.keys().chain(stored.keys()).filter(|id| !wanted.contains(id));
-        self.vacant = unwanted.map(|id| (id.clone(), self.vacant.get(id).copied().unwrap_or(now))).collect();
+    ) -> (BTreeSet<BundleId>, Vec<BundleId>) {
+        let vacant = &mut self.durable.vacant;
+        let unwanted = self.records.keys().chain(stored.keys()).filter(|id| !wanted.contains(id));
+        *vacant = unwanted.map(|id| (id.clone(), vacant.get(id).copied().unwrap_or(now))).collect();
 
         let mut expired = Vec::new();
-        for (id, since) in &self.vacant {
+        for (id, since) in vacant {
             if now.saturating_sub(*since) > VACANT_RETENTION.saturating_add(lifetime) {
-                self.bundles.remove(id);
+                self.records.remove(id);
                 expired.push(id.clone());
             } else {
                 wanted.insert(id.clone());
             }
         }
 
-        (wanted.into_iter().collect(), expired)
+        (wanted, expired)
     }
 
     /// Returns each tenant that the latest version of a bundle leaves out, with the reason.
     pub(super) fn exclusions(&self) -> impl Iterator<Item = (&BundleId, &String, &String)> {
-        let records = self.bundles.iter();
+        let records = self.records.iter();
         records.flat_map(|(id, record)| record.excluded.iter().map(move |(tenant, reason)| (id, tenant, reason)))
     }
 
-    /// Returns the first renewal time after `now`.
-    pub(super) fn next_renewal(&self, now: u64) -> Option<u64> {
-        self.bundles.values().map(|record| record.renewal.due_at()).filter(|time| *time > now).min()
+    /// Returns the bundles that are due for renewal.
+    pub(super) fn due(&self, now: u64) -> impl Iterator<Item = &BundleId> {
+        self.records.iter().filter(move |(_, record)| record.renewal.is_due(now)).map(|(id, _)| id)
     }
 }
 
@@ -242,10 +211,13 @@ impl NodeId {
     }
 }
 
-fn renewal_jitter(id: &BundleId) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    id.hash(&mut hasher);
-    hasher.finish()
+impl BundleId {
+    /// Returns the schedule of a version that is signed `now`. Its jitter depends only on the ID.
+    pub(super) fn renewal(&self, now: u64, lifetime: u64) -> Renewal {
+        let mut hasher = DefaultHasher::new();
+        self.hash(&mut hasher);
+        Renewal::new(now, lifetime, hasher.finish())
+    }
 }
 
 pub(super) fn sha256(parts: &[&[u8]]) -> String {
@@ -255,30 +227,6 @@ pub(super) fn sha256(parts: &[&[u8]]) -> String {
     }
 
     hex::encode(context.finish())
-}
-
-/// Maps `items` on other threads, and consumes each result on this one as soon as it is ready.
-fn map_parallel<T: Sync, U: Send>(items: &[T], map: impl Fn(&T) -> U + Sync, mut consume: impl FnMut(&T, U)) {
-    let threads = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS).min(items.len());
-    let next = &AtomicUsize::new(0);
-    let map = &map;
-
-    std::thread::scope(|scope| {
-        let (sender, results) = mpsc::sync_channel(threads);
-        for sender in vec![sender; threads] {
-            scope.spawn(move || {
-                while let Some(item) = items.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    if sender.send((item, map(item))).is_err() {
-                        break;
-                    }
-                }
-            });
-        }
-
-        for (item, result) in results {
-            consume(item, result);
-        }
-    });
 }
 
 impl FromStr for NodeId {

@@ -1,25 +1,42 @@
 //! Compares a running controller with a full compilation, after each of a random sequence of edits.
 
 use nova_bundle::{KeyPair, SigningKey, VerifyKeys};
-use nova_daemon::report::Report;
+use nova_daemon::report::{Diagnostic, Report};
+use nova_model::Table;
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
 use serde_json::json;
 
+use super::scheduler_tests::DataPublisher;
 use super::status::AllObjects;
-use super::tests::new_key;
+use super::tests::{complete, new_signing};
 use super::*;
+use crate::compile::Compiled;
 use crate::review::{Approval, BundleSigner, GateDelta, Held, Review};
 use crate::rules::{ObjectId, RuleCache, SourceText, parse_update};
 
 const FILES: [&str; 3] = ["a.yaml", "b.yaml", "c.yaml"];
 const PODS: usize = 8;
-const SOURCES: &[&str] = &["workload: a", "workload: b", "workload: c", "labels: {k: x}", "labels: {k: y}"];
+const SOURCES: &[&str] = &[
+    "workload: a",
+    "workload: b",
+    "workload: c",
+    "workload: '*'",
+    "labels: {k: x}",
+    "labels: {k: y}",
+    "workload: a, tenant: u",
+    "workload: '*', tenant: u",
+    "labels: {k: x}, tenant: t",
+];
 const DESTINATIONS: &[&str] = &[
     "workload: a, port: web",
     "workload: b, port: web",
     "workload: c, port: web, port_numbers: [443]",
     "workload: a, port: web, tenant: u",
+    "workload: b, port: '*', tenant: t",
+    "workload: '*', port: web, tenant: t",
+    "workload: a, port: web, aliases: [db]",
+    "workload: b, port: web, aliases: [db]",
     "labels: {k: x}, port: web",
     "labels: {k: x}, port: web, port_numbers: [443]",
     "labels: {k: y}, port: admin",
@@ -53,20 +70,44 @@ const TENANTS: &[&str] = &["", "t: {audit: true}", "t: {ceilings: [{name: c, den
 
 #[derive(Debug, Clone)]
 enum Edit {
-    AddRule { file: usize, text: String },
+    AddRule {
+        file: usize,
+        text: String,
+    },
     RemoveRule(Index),
-    MoveRule { rule: Index, file: usize },
-    Replace { rule: Index, old: &'static str, new: &'static str },
-    SetHeader { file: usize, text: &'static str },
+    MoveRule {
+        rule: Index,
+        file: usize,
+    },
+    Replace {
+        rule: Index,
+        old: &'static str,
+        new: &'static str,
+    },
+    SetHeader {
+        file: usize,
+        text: &'static str,
+    },
     SetUnreadable(Option<usize>),
-    SetPod { pod: usize, fields: Option<String> },
-    MovePod { pod: usize, node: Option<usize> },
+    SetPod {
+        pod: usize,
+        fields: Option<String>,
+    },
+    MovePod {
+        pod: usize,
+        node: Option<usize>,
+    },
     TogglePem,
     ToggleTrustDomain,
     SetTenants(&'static str),
     Approve(Index),
     ApproveAll,
     Snapshot,
+    /// Leaves the jobs of this step unfinished, after starting some and completing one.
+    Interrupt {
+        starts: usize,
+        completes: Index,
+    },
 }
 
 /// The input files.
@@ -85,16 +126,20 @@ struct Sources {
 
 struct Harness {
     sources: Sources,
-    key: SigningKey,
+    signing: Arc<SigningConfig>,
     approver: SigningKey,
     approvers: VerifyKeys,
     approvals: Vec<Approval>,
     held: Vec<Held>,
     cache: RuleCache,
     state: State,
-    table: Arc<Table>,
-    /// The published bundles. Each is only its data, which determines the rest.
-    bundles: BTreeMap<BundleId, Vec<u8>>,
+    table: Table,
+    divided: TenantTables,
+    /// Whether an edit since the last plan has concerned more than the table.
+    has_new_policy: bool,
+    publisher: DataPublisher,
+    stored: StoredBundles,
+    running: Vec<Job>,
     snapshot: Gate,
     snapshot_json: serde_json::Value,
     /// The gate of the full compilation, which shares nothing with `state`.
@@ -113,6 +158,8 @@ proptest! {
     ) {
         let mut harness = Harness::new(pods);
         harness.step(rules, false);
+
+        harness.has_new_policy = true;
         for edits in steps {
             harness.step(edits, is_gated);
         }
@@ -133,12 +180,13 @@ fn edit() -> impl Strategy<Value = Edit> {
         2 => (0..PODS, prop::option::weighted(0.9, 0..PODS)).prop_map(|(pod, node)| Edit::MovePod { pod, node }),
         3 => prop_oneof![any::<Index>().prop_map(Edit::Approve), Just(Edit::ApproveAll)],
         2 => select(vec![Edit::TogglePem, Edit::ToggleTrustDomain, Edit::Snapshot]),
+        6 => (0..4_usize, any::<Index>()).prop_map(|(starts, completes)| Edit::Interrupt { starts, completes }),
         2 => select(TENANTS).prop_map(Edit::SetTenants),
     ]
 }
 
 fn tenant() -> impl Strategy<Value = &'static str> {
-    select(&["t", "t", "t", "t", "u"][..])
+    select(&["t", "t", "u"][..])
 }
 
 fn new_rule() -> impl Strategy<Value = Edit> {
@@ -203,16 +251,20 @@ impl Harness {
         let pair = KeyPair::es256().unwrap();
         let gate = Gate::new("test");
         Self {
-            table: Arc::new(sources.table()),
+            table: sources.table(),
+            divided: TenantTables::default(),
+            has_new_policy: true,
             sources,
-            key: new_key(),
+            signing: new_signing(),
             approver: SigningKey::from_pem(pair.private_pem.as_bytes()).unwrap(),
             approvers: VerifyKeys::from_json(&json!({ "a1": ["ES256", pair.public_pem] }).to_string()).unwrap(),
             approvals: Vec::new(),
             held: Vec::new(),
             cache: RuleCache::new(false),
             state: State::new(gate.clone(), Ledger::default()),
-            bundles: BTreeMap::new(),
+            publisher: DataPublisher::default(),
+            stored: StoredBundles::new(),
+            running: Vec::new(),
             snapshot: gate.clone(),
             snapshot_json: json!(gate),
             reference: gate,
@@ -220,20 +272,31 @@ impl Harness {
     }
 
     fn step(&mut self, edits: Vec<Edit>, is_gated: bool) {
+        let interruption = edits.iter().find(|edit| matches!(edit, Edit::Interrupt { .. })).cloned();
         for edit in edits {
             self.apply(edit);
         }
 
-        let table = self.sources.table();
-        if *self.table != table {
-            self.table = Arc::new(table);
-        }
+        self.table = self.sources.table();
+        self.divided = TenantTables::new(&self.table, &self.divided);
 
         let proposal = self.parse();
-        let (status, review) = self.reconcile(&proposal, is_gated);
-        let table = Table { tenants: review.tenants.clone(), ..Table::clone(&self.table) };
+        let (status, review) = self.plan(&proposal, is_gated);
+        let table = Table { tenants: review.tenants.clone(), ..self.table.clone() };
         let compiled = Compiled::new(&review.rules, &table);
-        self.check_bundles(&compiled);
+
+        if let Some(Edit::Interrupt { starts, completes }) = interruption {
+            self.running.extend(std::iter::from_fn(|| self.state.next_job(&self.stored)).take(starts));
+            if !self.running.is_empty() {
+                let job = self.running.swap_remove(completes.index(self.running.len()));
+                self.complete(job);
+            }
+        } else {
+            while let Some(job) = self.state.next_job(&self.stored).or_else(|| self.running.pop()) {
+                self.complete(job);
+            }
+            self.check_bundles(&compiled);
+        }
 
         let objects = AllObjects { status: &status, proposal: self.cache.proposal() };
         assert_eq!(json!(objects), json!(expected_objects(&proposal, &review, &compiled)));
@@ -250,7 +313,17 @@ impl Harness {
     fn apply(&mut self, edit: Edit) {
         let Sources { rules, .. } = &mut self.sources;
         let approve = |held: &Held| held.approve(&self.approver, "a1").unwrap();
+        self.has_new_policy |= !matches!(
+            edit,
+            Edit::SetPod { .. }
+                | Edit::MovePod { .. }
+                | Edit::SetTenants(_)
+                | Edit::ToggleTrustDomain
+                | Edit::Interrupt { .. }
+        );
+
         match edit {
+            Edit::Interrupt { .. } => {}
             Edit::AddRule { file, text } => rules.push((file, text)),
             Edit::RemoveRule(_) | Edit::MoveRule { .. } | Edit::Replace { .. } if rules.is_empty() => {}
             Edit::RemoveRule(rule) => _ = rules.remove(rule.index(rules.len())),
@@ -293,53 +366,60 @@ impl Harness {
         proposal
     }
 
-    /// Runs the controller, and also reviews `proposal` with the reference gate.
-    fn reconcile(&mut self, proposal: &Proposal, is_gated: bool) -> (Status, Review) {
+    /// Lets the controller plan, and also reviews `proposal` with the reference gate.
+    fn plan(&mut self, proposal: &Proposal, is_gated: bool) -> (Status, Review) {
         let approvals = if is_gated {
-            let signer = BundleSigner::Key(&self.key);
+            let signer = BundleSigner::Key(&self.signing.key);
             Approvals::Signed { approvals: &self.approvals, approvers: &self.approvers, signer }
         } else {
             Approvals::NotRequired
         };
 
-        let signer = &Signer { key: &self.key, key_id: "k1", lifetime: 3600, engine: EngineKind::Rego };
-        let stored = &self.bundles.iter().map(|(id, file)| (id.clone(), StoredBundle::new(file))).collect();
         let inputs = Inputs {
             proposal: self.cache.proposal(),
-            table: &self.table,
             site: &Default::default(),
-            nodes: &[],
             approvals,
-            stored,
-            signer,
+            signing: &self.signing,
+            has_new_policy: std::mem::take(&mut self.has_new_policy),
+            table: &self.divided,
+            nodes: &[],
+            stored: &self.stored,
         };
+        let _ = self.state.plan(&inputs, 0);
 
-        let mut plan = self.state.plan(inputs, 0);
-        self.state.publish(&mut plan, signer, build_data_only, |id, bundle| {
-            assert_ne!(self.bundles.insert(id.clone(), bundle.clone()), Some(bundle), "{id} has not changed");
-            Ok(())
-        });
+        (self.state.status(self.cache.proposal()), self.reference.review(proposal, &self.table, approvals))
+    }
 
-        (plan.status, self.reference.review(proposal, &self.table, approvals))
+    fn complete(&mut self, job: Job) {
+        let id = job.turn.item.clone();
+        let before = self.publisher.files.borrow().get(&id).cloned();
+        complete(&mut self.state, job, &self.publisher, &mut self.stored);
+
+        if !self.publisher.written.take().is_empty() {
+            assert_ne!(self.publisher.files.borrow().get(&id), before.as_ref(), "{id} has not changed");
+        }
     }
 
     fn check_bundles(&self, compiled: &Compiled) {
-        for id in wanted_bundles(&self.table, &[], &mut Vec::new()) {
-            assert!(self.bundles.contains_key(&id), "{id} is missing");
+        let bundles = self.publisher.files.borrow();
+        for node in compiled.nodes() {
+            let rows = self.table.endpoints.iter().filter(|row| row.node.as_deref().is_none_or(|own| own == node));
+            let dedicated = rows.filter(|row| row.dedicated).map(|row| Some(row.endpoint.workload.key()));
+
+            for only in dedicated.chain([None]) {
+                let id = BundleId { node: node.parse().unwrap(), only };
+                assert!(bundles.contains_key(&id), "{id} is missing");
+            }
         }
 
-        for (id, bundle) in &self.bundles {
+        for (id, bundle) in &*bundles {
             let mut expected = compiled.node_data(id.node.as_str());
             if let Some(workload) = &id.only {
                 expected = expected.restrict_to(&workload.to_string());
             }
-            assert_eq!(String::from_utf8_lossy(bundle), serde_json::to_string(&expected).unwrap(), "{id}");
+            assert_eq!(*bundle, String::from_utf8(crate::publish::data_file(&expected).unwrap()).unwrap(), "{id}");
         }
     }
-}
-
-fn build_data_only(data: &NodeData, _: EngineKind, _: &PublishOptions<'_>) -> BuildResult {
-    Ok((serde_json::to_vec(data)?, BTreeMap::new()))
 }
 
 fn expected_objects(proposal: &Proposal, review: &Review, compiled: &Compiled) -> BTreeMap<ObjectId, ObjectStatus> {

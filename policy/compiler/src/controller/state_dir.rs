@@ -1,28 +1,38 @@
 //! The state directory.
 //!
 //! ```text
-//!   state.json              the ledger, and the gate as its differences from the snapshot
-//!   snapshot-SHA256.json    an earlier version of a large gate
+//!   state.json               the serial, and the gate as its differences from the snapshot
+//!   snapshot-SHA256.json     an earlier version of a large gate
+//!   workloads.yaml           the last usable workload table, if it is one file
+//!   workloads/TENANT.yaml    the last usable form of each file, if it is a directory
+//!   records/SHA256.json      the record of one bundle, named after its ID
 //! ```
 //!
 //! Replacing `state.json` commits a change. A snapshot is written before that file names it, and deleted only after the
 //! file names another.
 
-use std::collections::BTreeSet;
-use std::fs;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use nova_daemon::file_watch::{Fingerprint, fingerprint};
-use nova_daemon::files::unless_missing;
-use nova_proto::ids::is_sha256;
+use nova_daemon::files::{Durability, parent_dir, unless_missing};
+use nova_proto::ids::{TenantId, is_sha256};
 use serde::{Deserialize, Serialize};
 
 use super::error::{DirectoryError, io_error};
-use super::ledger::{Ledger, sha256};
+use super::ledger::{BundleId, DurableLedger, Ledger, Record, sha256};
 use super::output::replace;
+use crate::listing::files_with_extension;
 use crate::review::{Gate, GateDelta, GateSnapshot};
+use crate::workloads::tenant_of;
 
+/// Name of the file in the state directory that holds the latest [`Outcome`](super::Outcome) as JSON.
+pub const STATUS_FILE: &str = "status.json";
 const STATE_FILE: &str = "state.json";
+const TABLE_FILE: &str = "workloads.yaml";
+const TABLE_DIR: &str = "workloads";
+const RECORD_DIR: &str = "records";
 const SNAPSHOT_PREFIX: &str = "snapshot-";
 /// Size of the differences at which a new snapshot is written. It holds about 1,000 rules.
 const MAX_DELTA_BYTES: usize = 256 * 1024;
@@ -31,6 +41,8 @@ const MAX_DELTA_BYTES: usize = 256 * 1024;
 pub(super) struct StateDir {
     root: PathBuf,
     snapshot: Option<Snapshot>,
+    /// The contents of [`STATE_FILE`] that this process has last written.
+    saved: Option<StateFile>,
 }
 
 /// The latest snapshot that this process has written.
@@ -49,7 +61,7 @@ pub(super) struct Restored {
 
 /// The contents of [`STATE_FILE`].
 #[derive(Serialize, Deserialize)]
-pub(super) struct StateFile {
+struct StateFile {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     snapshot: Option<String>,
     state: SavedState,
@@ -59,12 +71,19 @@ pub(super) struct StateFile {
 #[derive(Serialize, Deserialize)]
 struct SavedState {
     gate: GateDelta,
-    ledger: Ledger,
+    ledger: DurableLedger,
+}
+
+/// The contents of a file in [`RECORD_DIR`].
+#[derive(Serialize, Deserialize)]
+struct RecordFile {
+    id: BundleId,
+    record: Record,
 }
 
 impl StateDir {
     pub(super) fn new(root: PathBuf) -> Self {
-        Self { root, snapshot: None }
+        Self { root, snapshot: None, saved: None }
     }
 
     /// Reads the state. A missing or corrupt file is a [`DirectoryError::NoState`].
@@ -78,7 +97,12 @@ impl StateDir {
             None => GateSnapshot::default(),
         };
         let gate = state.gate.apply(base).ok_or_else(|| no_state(&path, "it does not match its snapshot"))?;
-        Ok(Restored { gate, ledger: state.ledger, rule_files })
+        Ok(Restored { gate, ledger: Ledger::new(state.ledger, self.load_records()), rule_files })
+    }
+
+    /// Notes that the gate may differ from the one that was last saved.
+    pub(super) fn invalidate_gate(&mut self) {
+        self.saved = None;
     }
 
     /// Stores the state atomically and durably.
@@ -87,36 +111,96 @@ impl StateDir {
         gate: &Gate,
         ledger: &Ledger,
         rule_files: BTreeSet<String>,
-    ) -> Result<StateFile, DirectoryError> {
-        self.snapshot.take_if(|snapshot| fingerprint(&self.root.join(&snapshot.name)) != snapshot.version);
-
-        let mut delta = self.delta(gate);
-        if to_json(&delta).len() > MAX_DELTA_BYTES {
-            self.write_snapshot(gate)?;
-            delta = self.delta(gate);
-        }
+    ) -> Result<(), DirectoryError> {
+        let lost = self.snapshot.take_if(|snapshot| fingerprint(&self.root.join(&snapshot.name)) != snapshot.version);
+        let delta = match self.saved.take() {
+            Some(saved) if lost.is_none() => saved.state.gate,
+            _ => self.small_delta(gate)?,
+        };
 
         let snapshot = self.snapshot.as_ref().map(|snapshot| snapshot.name.clone());
-        let file = StateFile { snapshot, state: SavedState { gate: delta, ledger: ledger.clone() }, rule_files };
-        self.write(STATE_FILE, &to_json(&file), 0o600)?;
+        let file =
+            StateFile { snapshot, state: SavedState { gate: delta, ledger: ledger.durable().clone() }, rule_files };
+        write_durably(&self.root.join(STATE_FILE), &to_json(&file))?;
 
         self.delete_snapshots_except(file.snapshot.as_deref());
-        Ok(file)
+        self.saved = Some(file);
+        Ok(())
     }
 
-    /// Stores the result of the last [`Self::save`] with another ledger.
-    pub(super) fn save_ledger(&self, mut file: StateFile, ledger: &Ledger) -> Result<(), DirectoryError> {
-        file.state.ledger.clone_from(ledger);
-        self.write(STATE_FILE, &to_json(&file), 0o600)
+    /// Replaces [`STATUS_FILE`]. It is not synced, because the next start writes it again.
+    pub(super) fn save_status(&self, content: &[u8]) -> Result<(), DirectoryError> {
+        write(&self.root.join(STATUS_FILE), content, 0o644, Durability::Volatile)
     }
 
-    /// Writes a file, unless it is unchanged.
-    pub(super) fn write(&self, name: &str, content: &[u8], mode: u32) -> Result<(), DirectoryError> {
-        let path = self.root.join(name);
-        if fs::read(&path).is_ok_and(|current| current == content) {
-            return Ok(());
+    /// Stores the record of a bundle. It is not synced, because it is only a cache.
+    pub(super) fn save_record(&self, id: &BundleId, record: &Record) -> Result<(), DirectoryError> {
+        let content = to_json(&RecordFile { id: id.clone(), record: record.clone() });
+        write(&self.record_path(id), &content, 0o600, Durability::Volatile)
+    }
+
+    pub(super) fn delete_record(&self, id: &BundleId) -> Result<(), DirectoryError> {
+        delete(&self.record_path(id))
+    }
+
+    /// Returns the saved forms of the workload table: one for each tenant, or else a single one.
+    pub(super) fn load_tables(&self) -> BTreeMap<Option<TenantId>, String> {
+        if let Ok(text) = fs::read_to_string(self.table_path(None)) {
+            return [(None, text)].into();
         }
-        replace(&path, content, mode).map_err(io_error(&path))
+
+        let mut tables = BTreeMap::new();
+        for path in files_with_extension(&self.root.join(TABLE_DIR), &["yaml"]).unwrap_or_default() {
+            if let Ok(tenant) = tenant_of(&path)
+                && let Ok(text) = fs::read_to_string(&path)
+            {
+                tables.insert(Some(tenant), text);
+            }
+        }
+        tables
+    }
+
+    /// Stores the file of a tenant, or a whole table.
+    pub(super) fn save_table(&self, tenant: Option<&TenantId>, text: &str) -> Result<(), DirectoryError> {
+        write_durably(&self.table_path(tenant), text.as_bytes())
+    }
+
+    pub(super) fn delete_table(&self, tenant: Option<&TenantId>) -> Result<(), DirectoryError> {
+        delete(&self.table_path(tenant))
+    }
+
+    fn table_path(&self, tenant: Option<&TenantId>) -> PathBuf {
+        match tenant {
+            Some(tenant) => self.root.join(TABLE_DIR).join(format!("{tenant}.yaml")),
+            None => self.root.join(TABLE_FILE),
+        }
+    }
+
+    /// An ID can be longer than a file name.
+    fn record_path(&self, id: &BundleId) -> PathBuf {
+        self.root.join(RECORD_DIR).join(format!("{}.json", sha256(&[id.to_string().as_bytes()])))
+    }
+
+    /// Skips damaged files, whose bundles are then signed again.
+    fn load_records(&self) -> BTreeMap<BundleId, Record> {
+        let mut records = BTreeMap::new();
+        for path in files_with_extension(&self.root.join(RECORD_DIR), &["json"]).unwrap_or_default() {
+            if let Ok(RecordFile { id, record }) = serde_json::from_slice(&fs::read(path).unwrap_or_default()) {
+                records.insert(id, record);
+            }
+        }
+        records
+    }
+
+    /// Returns the differences from the snapshot, and writes a new one if they are too large.
+    fn small_delta(&mut self, gate: &Gate) -> Result<GateDelta, DirectoryError> {
+        let delta = self.delta(gate);
+        if to_json(&delta).len() <= MAX_DELTA_BYTES {
+            return Ok(delta);
+        }
+
+        self.write_snapshot(gate)?;
+        Ok(self.delta(gate))
     }
 
     fn delta(&mut self, gate: &Gate) -> GateDelta {
@@ -139,7 +223,7 @@ impl StateDir {
     fn write_snapshot(&mut self, gate: &Gate) -> Result<(), DirectoryError> {
         let content = to_json(gate);
         let name = snapshot_name(&content);
-        self.write(&name, &content, 0o600)?;
+        write_durably(&self.root.join(&name), &content)?;
 
         let version = fingerprint(&self.root.join(&name));
         self.snapshot = Some(Snapshot { name, version, gate: gate.clone() });
@@ -161,6 +245,27 @@ impl StateDir {
 pub(super) fn to_json(value: &impl Serialize) -> Vec<u8> {
     // All map keys are strings, so this cannot fail.
     serde_json::to_vec_pretty(value).unwrap_or_default()
+}
+
+/// Writes a private file, unless it is unchanged.
+fn write_durably(path: &Path, content: &[u8]) -> Result<(), DirectoryError> {
+    if fs::read(path).is_ok_and(|current| current == content) {
+        return Ok(());
+    }
+    write(path, content, 0o600, Durability::Durable)
+}
+
+fn write(path: &Path, content: &[u8], mode: u32, durability: Durability) -> Result<(), DirectoryError> {
+    let result = fs::create_dir_all(parent_dir(path));
+    result.and_then(|()| replace(path, content, mode, durability)).map_err(io_error(path))
+}
+
+/// Deletes a file durably, so that a removed tenant cannot return after a power failure.
+fn delete(path: &Path) -> Result<(), DirectoryError> {
+    if unless_missing(fs::remove_file(path)).map_err(io_error(path))?.is_some() {
+        File::open(parent_dir(path)).and_then(|dir| dir.sync_all()).map_err(io_error(path))?;
+    }
+    Ok(())
 }
 
 fn snapshot_name(content: &[u8]) -> String {

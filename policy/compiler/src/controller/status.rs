@@ -2,24 +2,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use nova_daemon::error_chain::format_error_chain;
-use nova_daemon::report::Diagnostic;
+use nova_daemon::report::{Diagnostic, DiagnosticCode};
 use serde::{Serialize, Serializer};
 
 use super::ledger::BundleId;
-use crate::compile::Compiled;
+use crate::compile::CompiledTenants;
 use crate::review::{Held, Review};
 use crate::rules::{ObjectId, Proposal, RuleSet, match_rules, unmatched};
 
 /// The status of all objects and bundles.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub struct Status {
     /// The objects that are declared or in force, except for those that are active and have no problems.
     #[serde(skip)]
     pub objects: BTreeMap<ObjectId, ObjectStatus>,
     /// The changes that wait for approval.
     pub held: Vec<Held>,
-    /// The changes that this reconciliation approved, each with the approver's key ID.
+    /// The changes that were approved since the previous status, each with the approver's key ID.
     #[serde(skip)]
     pub approved: Vec<(String, String)>,
     /// Errors that belong to no object, such as a file that does not parse.
@@ -37,7 +36,7 @@ pub(super) struct AllObjects<'a> {
 }
 
 /// The status of one object.
-#[derive(Debug, Default, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct ObjectStatus {
     /// The state of its current declaration.
     pub state: ObjectState,
@@ -62,7 +61,7 @@ pub enum ObjectState {
 }
 
 impl Status {
-    pub(super) fn new(proposal: &Proposal, review: &Review, compiled: &Compiled) -> Self {
+    pub(super) fn new(proposal: &Proposal, review: &Review, compiled: &CompiledTenants) -> Self {
         let mut objects = compare_objects(&proposal.rules, &review.rules);
         let usual = |id: &ObjectId| {
             if proposal.objects.contains_key(id) { ObjectStatus::ACTIVE } else { ObjectStatus::default() }
@@ -83,8 +82,7 @@ impl Status {
         let attributed: BTreeSet<_> = proposal.invalid.values().flat_map(|report| &report.problems).collect();
         let problems = proposal.report.problems.iter().filter(|problem| !attributed.contains(problem));
         let held = review.held.clone();
-        let approved = review.approved.clone();
-        Self { objects, held, approved, problems: problems.cloned().collect(), failed: BTreeMap::new() }
+        Self { objects, held, approved: Vec::new(), problems: problems.cloned().collect(), failed: BTreeMap::new() }
     }
 
     /// Returns the number of invalid objects.
@@ -104,9 +102,10 @@ impl Status {
         valid.filter(|object| !object.problems.is_empty()).count()
     }
 
-    /// Records that a bundle could not be published.
-    pub fn fail(&mut self, id: &BundleId, error: &dyn std::error::Error) {
-        self.failed.insert(id.to_string(), format_error_chain(error));
+    /// Returns the number of rules that grant nothing because they exceed a limit of their tenant.
+    pub fn over_limit_count(&self) -> usize {
+        let is_over_limit = |problem: &Diagnostic| problem.code == Some(DiagnosticCode::LimitExceeded);
+        self.objects.values().filter(|object| object.problems.iter().any(is_over_limit)).count()
     }
 }
 

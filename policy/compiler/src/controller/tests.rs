@@ -1,10 +1,14 @@
 //! The core, driven with an in-memory store and an explicit clock.
 
+use std::path::Path;
+use std::sync::Mutex;
+
 use nova_bundle::{KeyPair, SigningKey, VerifyKeys};
 
+use super::job::{JobResult, Publisher};
 use super::state_dir::StateDir;
 use super::*;
-use crate::publish::EngineKind;
+use crate::compile::Compiled;
 use crate::review::BundleSigner;
 use crate::rules::{ObjectId, SourceText, parse_sources};
 
@@ -18,7 +22,7 @@ struct Fixture {
     rules: Vec<(&'static str, String)>,
     /// Each workload with the rest of its row.
     rows: Vec<(&'static str, &'static str)>,
-    key: SigningKey,
+    signing: Arc<SigningConfig>,
     is_gated: bool,
     now: u64,
     files: BTreeMap<String, Vec<u8>>,
@@ -27,7 +31,21 @@ struct Fixture {
 struct Reconciled {
     write: BTreeMap<BundleId, Vec<u8>>,
     status: Status,
-    deadline: u64,
+}
+
+/// Builds and tests real bundles, and keeps those that it writes.
+#[derive(Default)]
+struct MemoryPublisher(Mutex<BTreeMap<BundleId, Vec<u8>>>);
+
+impl Publisher for MemoryPublisher {
+    fn write(&self, id: &BundleId, bundle: &[u8]) -> Result<(), DirectoryError> {
+        self.0.lock().unwrap().insert(id.clone(), bundle.to_vec());
+        Ok(())
+    }
+
+    fn read(&self, id: &BundleId) -> Vec<u8> {
+        self.0.lock().unwrap()[id].clone()
+    }
 }
 
 impl Fixture {
@@ -37,7 +55,7 @@ impl Fixture {
             state: State::new(Gate::new("test"), Ledger::default()),
             rules: vec![("ab.yaml", A_TO_B.to_owned()), ("c.yaml", C_OUT.to_owned())],
             rows: vec![("a", "node: n1"), ("b", "node: n2"), ("c", "node: n3")],
-            key: new_key(),
+            signing: new_signing(),
             is_gated: false,
             now: START,
             files: BTreeMap::new(),
@@ -56,34 +74,36 @@ impl Fixture {
 
         let table = format!("endpoints:\n{}", self.rows.iter().enumerate().map(row).collect::<String>());
         let stored = self.files.iter().map(|(id, file)| (id.clone().try_into().unwrap(), StoredBundle::new(file)));
+        let mut stored = stored.collect();
 
-        let signer = BundleSigner::Key(&self.key);
+        let signer = BundleSigner::Key(&self.signing.key);
         let approvers = &VerifyKeys::default();
+        let proposal = &propose(&self.rules);
         let inputs = Inputs {
-            proposal: &propose(&self.rules),
-            table: &Arc::new(nova_model::parse("table", &table).unwrap()),
+            proposal,
             site: &Default::default(),
-            nodes: &[],
             approvals: if self.is_gated {
                 Approvals::Signed { approvals: &[], approvers, signer }
             } else {
                 Approvals::NotRequired
             },
-            stored: &stored.collect(),
-            signer: &Signer { key: &self.key, key_id: "k1", lifetime: LIFETIME, engine: EngineKind::Rego },
+            signing: &self.signing,
+            has_new_policy: true,
+            table: &divide(&table),
+            nodes: &[],
+            stored: &stored,
         };
+        let plan = self.state.plan(&inputs, self.now * 1000);
 
-        let signer = inputs.signer;
-        let mut plan = self.state.plan(inputs, self.now * 1000);
-        let mut write = BTreeMap::new();
-        let deadline = self.state.publish(&mut plan, signer, build_isolated_bundle, |id, bundle| {
-            write.insert(id.clone(), bundle);
-            Ok(())
-        });
+        let publisher = MemoryPublisher::default();
+        while let Some(job) = self.state.next_job(&stored) {
+            complete(&mut self.state, job, &publisher, &mut stored);
+        }
 
+        let write = publisher.0.into_inner().unwrap();
         self.files.extend(write.iter().map(|(id, file)| (id.to_string(), file.clone())));
         plan.delete.iter().for_each(|id| drop(self.files.remove(&id.to_string())));
-        Reconciled { write, status: plan.status, deadline }
+        Reconciled { write, status: self.state.status(proposal) }
     }
 
     fn written(&mut self) -> Vec<String> {
@@ -103,7 +123,26 @@ pub(super) fn new_key() -> SigningKey {
     SigningKey::from_pem(KeyPair::es256().unwrap().private_pem.as_bytes()).unwrap()
 }
 
-fn propose(files: &[(&str, String)]) -> Proposal {
+pub(super) fn new_signing() -> Arc<SigningConfig> {
+    Arc::new(SigningConfig { key: new_key(), key_id: "k1".to_owned(), lifetime: LIFETIME, engine: EngineKind::Rego })
+}
+
+pub(super) fn divide(table: &str) -> TenantTables {
+    TenantTables::new(&nova_model::parse("table", table).unwrap(), &TenantTables::default())
+}
+
+/// Runs a job, and passes on its result as the driver does.
+pub(super) fn complete(state: &mut State, job: Job, publisher: &impl Publisher, stored: &mut StoredBundles) {
+    let result = job.run(publisher);
+    if let JobResult::Published(_, bundle) = &result {
+        let previous = stored.insert(job.turn.item.clone(), bundle.clone());
+        assert!(previous.is_none_or(|previous| previous.serial < bundle.serial));
+    }
+
+    state.scheduler.finish(job, result, stored);
+}
+
+pub(super) fn propose(files: &[(&str, String)]) -> Proposal {
     let sources: Vec<_> = files.iter().map(|(file, text)| SourceText { file, text }).collect();
     parse_sources(&sources, false, &|_| Ok(include_bytes!("../../tests/data/partner-ca.pem").to_vec()))
 }
@@ -146,9 +185,11 @@ fn staggers_renewals() {
     let mut fixture = Fixture::new();
     let mut renewals = BTreeMap::new();
     while renewals.len() < 3 {
-        fixture.now = fixture.state.ledger.next_renewal(fixture.now).unwrap() - 1;
-        let plan = fixture.reconcile();
-        assert_eq!((plan.write.len(), plan.deadline), (0, fixture.now + 1));
+        while !fixture.state.scheduler.has_due_renewal(fixture.now + 1) {
+            fixture.now += 1;
+        }
+        assert!(fixture.written().is_empty());
+
         fixture.now += 1;
         let [bundle] = &fixture.written()[..] else { panic!("not one bundle at a time") };
         renewals.insert(bundle.clone(), fixture.now - START);
@@ -163,7 +204,7 @@ fn signs_again_after_damage_or_key_change() {
     fixture.files.remove("n1");
     fixture.files.get_mut("n2").unwrap().pop();
     assert_eq!(fixture.written(), ["n1", "n2"]);
-    fixture.key = new_key();
+    fixture.signing = new_signing();
     assert_eq!(fixture.written(), ["n1", "n2", "n3"]);
 }
 
@@ -203,8 +244,11 @@ fn bad_objects_do_not_block_revocation() {
 fn rejects_unsafe_node_names() {
     let mut fixture = Fixture::new();
     fixture.rows.extend([("d", "node: '..'"), ("e", "node: .lock"), ("f", "node: Upper"), ("g", "node: n4")]);
-    let plan = fixture.reconcile();
-    assert_eq!((plan.write.len(), plan.status.problems.len()), (1, 3));
+    assert_eq!(fixture.written(), ["n4"]);
+
+    let row = "endpoints: [{workload_id: a, tenant: t, pod_uid: p, workload_ip: 10.0.0.1, node: '..'}]";
+    let table = nova_model::parse("table", row).unwrap();
+    assert_eq!(workloads::invalid_nodes(Path::new("table"), &table).problems.len(), 1);
 }
 
 #[test]
@@ -256,50 +300,6 @@ fn declarations_restore_their_objects() {
 }
 
 #[test]
-fn remembers_exclusions_until_data_changes() {
-    let key = new_key();
-    let mut ledger = Ledger::default();
-    let signer = Signer { key: &key, key_id: "k1", lifetime: LIFETIME, engine: EngineKind::Rego };
-    let ids = [BundleId::from("n1".parse::<NodeId>().unwrap())];
-    let stored = StoredBundles::from([(ids[0].clone(), StoredBundle::new(b"bundle"))]);
-
-    // Returns the numbers of signed bundles and of exclusions.
-    let mut sign = |schema: u32, excluded: &[&str]| {
-        let data = |_: &BundleId| NodeData { schema, ..NodeData::default() };
-        let build = |_: &NodeData, _: &PublishOptions<'_>| {
-            Ok((b"bundle".to_vec(), excluded.iter().map(|tenant| (tenant.to_string(), String::new())).collect()))
-        };
-        let batch = ledger.reserve(ids.to_vec(), &stored, START * 1000);
-        let mut signed = 0;
-        ledger.sign(&batch, &signer, data, build, |_, _| signed += 1);
-        ledger = serde_json::from_value(serde_json::to_value(&ledger).unwrap()).unwrap();
-        (signed, ledger.exclusions().count())
-    };
-    assert_eq!([sign(1, &["e"]), sign(1, &[]), sign(2, &[])], [(1, 1), (0, 1), (1, 0)]);
-}
-
-#[test]
-fn publishes_before_other_bundles_are_built() {
-    let key = new_key();
-    let signer = Signer { key: &key, key_id: "k1", lifetime: LIFETIME, engine: EngineKind::Rego };
-    let ids = ["n1", "n2"].map(|node| BundleId::from(node.parse::<NodeId>().unwrap()));
-    let mut ledger = Ledger::default();
-    let batch = ledger.reserve(ids.to_vec(), &StoredBundles::new(), START * 1000);
-    let reserved = serde_json::to_value(&ledger).unwrap();
-
-    let first = std::sync::OnceLock::new();
-    let data = |id: &BundleId| NodeData { node: id.to_string(), ..NodeData::default() };
-    let build = |data: &NodeData, options: &PublishOptions<'_>| {
-        assert_eq!(reserved["serial"], options.serial);
-        nova_testkit::wait_until("n1 is published", || data.node == "n1" || first.get().is_some());
-        Ok(Default::default())
-    };
-
-    ledger.sign(&batch, &signer, data, build, |id, _| _ = first.set(id.clone()));
-    assert_eq!(first.get(), Some(&ids[0]));
-}
-
-#[test]
 fn change_affects_only_its_nodes() {
     let table = |node_of_a: &str| {
         let rows = [("a", 1, node_of_a), ("b", 2, "n2"), ("c", 3, "n3")].map(|(name, ip, node)| {
@@ -335,6 +335,7 @@ fn large_state_needs_its_snapshot() {
     let mut save = |ids: std::ops::Range<usize>| {
         let rules = ids.map(|id| C_OUT.replace("c-out", &format!("r{id}"))).collect();
         let _ = gate.review(&propose(&[(&"long".repeat(1_000), rules)]), &table, Approvals::NotRequired);
+        state_dir.invalidate_gate();
         state_dir.save(&gate, &Ledger::default(), BTreeSet::new()).unwrap();
         assert!(load().unwrap().gate == gate);
 

@@ -34,7 +34,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use nova_engine::data::SiteSources;
-use nova_model::{Table, TenantSettings};
+use nova_model::{Table, TenantSettings, Workload};
 use nova_proto::ids::PortName;
 use serde::{Deserialize, Serialize};
 
@@ -93,6 +93,14 @@ pub struct Review {
     pub approved: Vec<(String, String)>,
     /// Whether the gate changed. If so, persist it before publishing `rules` or `held`.
     pub changed: bool,
+}
+
+/// The parts of a workload table that a review depends on.
+#[derive(Clone, Copy)]
+pub(crate) struct ReviewedTable<'a> {
+    /// Each distinct form of a workload's replicas, at least once.
+    pub(crate) workloads: &'a [&'a Workload],
+    pub(crate) tenants: &'a BTreeMap<String, TenantSettings>,
 }
 
 impl Review {
@@ -189,6 +197,9 @@ impl Gate {
         approvals: Approvals<'_>,
     ) -> Review {
         let initial = self.clone();
+        let workloads: Vec<_> = table.endpoints.iter().map(|row| &row.endpoint.workload).collect();
+        let table = ReviewedTable { workloads: &workloads, tenants: &table.tenants };
+
         let review = self.advance(proposal, table, site, approvals, &mut SettledPorts::default());
         Review { changed: *self != initial, ..review }
     }
@@ -197,7 +208,7 @@ impl Gate {
     pub(crate) fn advance(
         &mut self,
         proposal: &Proposal,
-        table: &Table,
+        table: ReviewedTable<'_>,
         site: &SiteSources,
         approvals: Approvals<'_>,
         settled: &mut SettledPorts,
@@ -212,8 +223,15 @@ impl Gate {
             rules.rules = rules_of(&self.rules).cloned().collect();
             held.extend(definitions::step_revoked(&mut self.revoked_profiles, proposal, &accepted));
             rules.revoked_profiles.clone_from(&self.revoked_profiles);
-            held.extend(ports::step(&mut self.ports, &self.rules, &mut rules.rules, table, &accepted, settled));
-            held.extend(tenants::step(&mut self.tenants, &table.tenants, &accepted));
+            held.extend(ports::step(
+                &mut self.ports,
+                &self.rules,
+                &mut rules.rules,
+                table.workloads,
+                &accepted,
+                settled,
+            ));
+            held.extend(tenants::step(&mut self.tenants, table.tenants, &accepted));
             held.extend(site::step(&mut self.site_modules, site, &accepted));
 
             held.sort_by(|left, right| left.object.cmp(&right.object));
@@ -221,7 +239,7 @@ impl Gate {
 
             let valid = valid_approvals(&mut held, approvals);
             if valid.is_empty() {
-                let tenants = tenants::in_force(&self.tenants, &table.tenants);
+                let tenants = tenants::in_force(&self.tenants, table.tenants);
                 return Review { rules, tenants, held, approved, changed: true };
             }
 

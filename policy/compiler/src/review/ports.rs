@@ -7,7 +7,7 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-use nova_model::{Mode, Protocol, Table, Workload};
+use nova_model::{Mode, Protocol, Workload};
 use nova_proto::ids::PortName;
 
 use super::grant::{Grant, rules_of};
@@ -53,7 +53,7 @@ pub(super) fn step(
     approved: &mut ApprovedPorts,
     in_force: &[Arc<Grant>],
     rules: &mut [Arc<Rule>],
-    table: &Table,
+    workloads: &[&Workload],
     accepted: &Accepted,
     settled: &mut SettledPorts,
 ) -> Vec<Held> {
@@ -64,7 +64,7 @@ pub(super) fn step(
     }
 
     let by_port = LazyCell::new(|| index_rules(in_force));
-    let ports = table_ports(table, &targeted);
+    let ports = table_ports(workloads, &targeted);
     let mut held = Vec::new();
 
     for (key, port) in &ports {
@@ -174,9 +174,9 @@ fn target(rule: &Rule) -> Option<(&str, &str, Option<&str>)> {
     Some((rule.tenant.as_str(), port.name()?.as_str(), workload))
 }
 
-fn table_ports<'a>(table: &'a Table, targeted: &BTreeSet<(&str, &str)>) -> BTreeMap<String, TablePort<'a>> {
+fn table_ports<'a>(workloads: &[&'a Workload], targeted: &BTreeSet<(&str, &str)>) -> BTreeMap<String, TablePort<'a>> {
     let mut replicas: HashMap<_, Vec<&Workload>> = HashMap::new();
-    for workload in table.endpoints.iter().map(|row| &row.endpoint.workload) {
+    for workload in workloads {
         replicas.entry((workload.tenant.as_str(), workload.id.as_str())).or_default().push(workload);
     }
 

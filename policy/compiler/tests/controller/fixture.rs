@@ -15,13 +15,17 @@ pub(super) const A_TO_B: &str = "- {id: a-to-b, tenant: t, from: {workload: a}, 
 pub(super) const C_OUT: &str =
     "- {id: c-out, tenant: t, from: {workload: c}, to: {external: c.example.com, port: 443}}\n";
 pub(super) const GATE: &str = "--approvers approvers.json --approvals approvals";
-const COMMAND: &str = "controller --rules rules --workloads table.yaml --key key.pem --key-id k1 --state state -o out";
+const COMMAND: &str = "controller --rules rules --key key.pem --key-id k1 --state state -o out";
 
-pub(super) struct Fixture(tempfile::TempDir);
+pub(super) struct Fixture {
+    dir: tempfile::TempDir,
+    /// The value of `--workloads`.
+    pub(super) workloads: &'static str,
+}
 
 impl Fixture {
     pub(super) fn new() -> Self {
-        let fixture = Self(tempfile::tempdir().unwrap());
+        let fixture = Self { dir: tempfile::tempdir().unwrap(), workloads: "table.yaml" };
         for dir in ["rules", "approvals"] {
             fs::create_dir(fixture.path(dir)).unwrap();
         }
@@ -35,7 +39,7 @@ impl Fixture {
     }
 
     pub(super) fn path(&self, name: &str) -> PathBuf {
-        self.0.path().join(name)
+        self.dir.path().join(name)
     }
 
     pub(super) fn write(&self, name: &str, text: &str) {
@@ -44,22 +48,23 @@ impl Fixture {
     }
 
     pub(super) fn run(&self, args: &str) -> Output {
-        run_line(self.0.path(), args)
+        run_line(self.dir.path(), args)
     }
 
     pub(super) fn once(&self, args: &str) -> Output {
-        self.run(&format!("{COMMAND} --once {args}"))
+        self.run(&format!("{COMMAND} --workloads {} --once {args}", self.workloads))
     }
 
     pub(super) fn start(&self, args: &str) -> KillOnDrop {
-        self.spawn(Path::new(env!("CARGO_BIN_EXE_nova-policy")), &format!("{COMMAND} {args}"))
+        let args = format!("{COMMAND} --workloads {} {args}", self.workloads);
+        self.spawn(Path::new(env!("CARGO_BIN_EXE_nova-policy")), &args)
     }
 
     /// Starts a program whose output is appended to the log.
     pub(super) fn spawn(&self, program: &Path, args: &str) -> KillOnDrop {
         let log = File::options().create(true).append(true).open(self.path("log")).unwrap();
         let mut command = server_command(program);
-        command.args(args.split_whitespace()).current_dir(&self.0).env_remove("RUST_LOG");
+        command.args(args.split_whitespace()).current_dir(&self.dir).env_remove("RUST_LOG");
         KillOnDrop(command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap())
     }
 

@@ -3,6 +3,7 @@
 mod fixture;
 mod nginx;
 mod site;
+mod workloads;
 
 use std::fs;
 use std::io::{Read, Write};
