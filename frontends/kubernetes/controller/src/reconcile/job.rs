@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use nova_policy::queue::Turn;
+
 use super::context::Context;
 use super::namespace::NamespaceState;
 use super::node::{NodeFindings, NodeState};
@@ -34,7 +36,7 @@ pub(super) struct Publication {
     pub(super) state: NodeState,
     pub(super) shares: Shares,
     /// The lanes in which the node waited, and to which it returns if a write fails.
-    pub(super) owners: BTreeSet<String>,
+    pub(super) turn: Turn<String>,
     /// The namespaces that report once this job has finished.
     pub(super) waiting: BTreeSet<String>,
     pub(super) has_writes: bool,

@@ -9,7 +9,8 @@
 //! ```
 //!
 //! A tenant chooses how much work its namespace takes, so no job waits for another namespace: it uses that namespace's
-//! last result. Nodes are served in turn among the namespaces that changed them.
+//! last result. Nodes wait in a [`nova_policy::queue::WorkQueue`], where small changes overtake large ones. A namespace
+//! compiles again while its nodes are still waiting, and a node's job takes the latest share of each namespace.
 //!
 //! Each step of a namespace is repeated only if its inputs have changed, data is emitted only for the affected nodes,
 //! and a bundle is signed only if its data has changed. All of this is a cache: the durable state is in PolicyStates and

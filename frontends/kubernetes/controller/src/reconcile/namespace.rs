@@ -8,10 +8,11 @@ use nova_daemon::error_chain::format_error_chain;
 use nova_kube_api::policy::{PolicyState, PolicyStateSpec};
 use nova_model::Table;
 use nova_policy::compile::{AffectedNodes, Compiled};
+use nova_policy::queue::{NO_TENANT, WorkQueue};
 use nova_policy::rules::RuleSet;
 
 use super::bundles::{BundleSigner, Fragment};
-use super::context::{Context, set_result};
+use super::context::{Context, is_same, set_result};
 use super::node::{NodeFindings, update_failure};
 use super::share::{Share, Shares};
 use crate::cache::{by_name, in_namespace};
@@ -44,6 +45,10 @@ pub(super) struct NamespaceState {
     pub(super) shares: Shares,
     /// The new shares that wait for their dedicated bundles, by node. Meanwhile, `shares` has the previous ones.
     unsigned: BTreeMap<String, Share>,
+    /// The order in which those nodes are signed for. It can also have nodes that no longer wait.
+    signing_order: WorkQueue<String>,
+    /// Whether the last compilation has changed the rules in force or the namespace's settings.
+    pub(super) has_new_rules: bool,
     pub(super) counts: Counts,
 }
 
@@ -91,6 +96,8 @@ impl NamespaceState {
             dependencies: BTreeSet::new(),
             shares: Shares::new(),
             unsigned: BTreeMap::new(),
+            signing_order: WorkQueue::new(1),
+            has_new_rules: false,
             counts: Counts::default(),
         }
     }
@@ -106,6 +113,7 @@ impl NamespaceState {
         let callers = reuse(&self.pods.value.callers, callers);
         let tenant = tenant_settings(by_name(&cluster.namespaces, &self.name), &cluster.ceilings);
         let tenant = reuse(&self.pods.value.settings, tenant);
+        self.has_new_rules = !Arc::ptr_eq(&tenant, &self.pods.value.settings);
 
         let inputs = pods().map(input).chain(services().map(input)).chain(policies().map(input));
         let inputs = inputs.chain([input(&callers), input(&tenant)]).collect();
@@ -161,7 +169,10 @@ impl NamespaceState {
             inputs.push(input(variants));
             approvers = Some(Approvers { keys: approver_keys, signer: &keys.signing, approvals: &approvals, variants });
         }
-        let reviewed = self.reviewed.update(inputs, |last| Arc::new(self.gate.review(sources, approvers, last)));
+        let reviewed = self.reviewed.update(inputs, |last| {
+            self.has_new_rules = true;
+            Arc::new(self.gate.review(sources, approvers, last))
+        });
 
         self.peers.update(vec![input(reviewed)], |_| {
             let peers = reviewed.rules.rules.iter().filter_map(|rule| policies::peer_namespace(rule));
@@ -232,17 +243,31 @@ impl NamespaceState {
         }
         self.shares.retain(|node, _| shares.contains_key(node.as_str()));
 
+        // The shares that are still waiting are older than these, and must never be published after them.
+        let superseded = std::mem::take(&mut self.unsigned);
+        let mut changed = Vec::new();
+        let mut unchanged = Vec::new();
+
         let credential_terms = Arc::new(context.credentials.terms(&self.name));
         for (node, mut share) in shares {
             share.fragment = self.compiled.value.fragments.get(node).cloned();
             share.credential_terms = Arc::clone(&credential_terms);
-
-            if share.lacks_bundles() {
-                self.unsigned.insert(node.to_owned(), share);
-            } else {
+            if !share.lacks_bundles() {
                 self.set_share(node.to_owned(), share);
+                continue;
             }
+
+            let last = superseded.get(node).or(self.shares.get(node).map(Arc::as_ref));
+            if !last.is_some_and(|last| is_same(last.fragment.as_ref(), share.fragment.as_ref())) {
+                changed.push(node.to_owned());
+            } else if !superseded.contains_key(node) {
+                unchanged.push(node.to_owned());
+            }
+            self.unsigned.insert(node.to_owned(), share);
         }
+
+        self.signing_order.submit(&self.name, changed);
+        self.signing_order.submit(NO_TENANT, unchanged);
     }
 
     pub(super) fn has_unsigned_shares(&self) -> bool {
@@ -251,7 +276,11 @@ impl NamespaceState {
 
     /// Signs dedicated bundles until the share of one node has changed, so that this node need not wait for the rest.
     pub(super) fn sign_next(&mut self, context: &Context, now_ms: u64) {
-        while let Some((node, mut share)) = self.unsigned.pop_first() {
+        while let Some(turn) = self.signing_order.pop(|_| true) {
+            let waiting = self.unsigned.remove_entry(&turn.item);
+            self.signing_order.finish(turn);
+            let Some((node, mut share)) = waiting else { continue };
+
             let last = self.shares.get(&node).map(Arc::as_ref);
             let live = by_name(&context.cluster.node_configs, &node).map(|live| &live.spec);
             if let Err(error) = share.sign(&BundleSigner::new(context, &node, now_ms), last, live) {
@@ -267,7 +296,7 @@ impl NamespaceState {
 
     /// Releases the waiting shares. Their nodes keep the dedicated bundles that they have.
     pub(super) fn skip_signing(&mut self) {
-        for (node, share) in std::mem::take(&mut self.unsigned) {
+        while let Some((node, share)) = self.unsigned.pop_first() {
             self.set_share(node, share);
         }
     }

@@ -5,11 +5,13 @@ use std::mem::take;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use nova_policy::queue::{NO_TENANT, WorkQueue};
+
 use super::context::{Context, is_same};
 use super::job::{Job, Publication, Task};
 use super::namespace::{Counts, NamespaceState};
 use super::node::{NodeFindings, NodeState};
-use super::queue::{Turn, WorkQueue};
+use super::queue::RoundRobin;
 use super::settings::Settings;
 use super::share::Shares;
 use crate::cluster::Cluster;
@@ -21,23 +23,21 @@ use crate::writes::{Write, WriteOutcome};
 /// Maximum number of namespaces that compute at once, and of those that write statuses. It does not depend on the number
 /// of cores, because the kernel shares those between a long job and a short one.
 const MAX_NAMESPACE_JOBS: usize = 8;
-/// Maximum number of nodes whose bundles are built at once.
-const MAX_NODE_JOBS: usize = 4;
-/// The owner of the work that no namespace has caused.
-const CLUSTER: &str = "";
+/// Number of nodes that a namespace signs for before it compiles again. With fewer, frequent changes could leave it no
+/// time to sign.
+const MIN_SIGNING_RUN: usize = 8;
 
 /// The caches and queues of one leadership term.
 pub(crate) struct Reconciler {
     context: Context,
     namespaces: BTreeMap<String, NamespaceSlot>,
     nodes: BTreeMap<String, NodeSlot>,
-    namespace_queue: WorkQueue,
+    namespace_queue: RoundRobin,
     /// The namespaces that have more nodes to sign for. They skip the queue, or a revocation would wait once per node.
     signing: VecDeque<String>,
-    node_queue: WorkQueue,
-    status_queue: WorkQueue,
+    node_queue: WorkQueue<String>,
+    status_queue: RoundRobin,
     namespace_jobs: usize,
-    node_jobs: usize,
     /// The namespaces whose statuses are being written.
     writing: BTreeSet<String>,
     /// The namespaces with a failed write.
@@ -52,6 +52,11 @@ struct NamespaceSlot {
     is_dirty: bool,
     /// From a compilation until its report, the number of nodes that have yet to publish it.
     pending_nodes: Option<usize>,
+    /// Whether the next report waits for the nodes of the last compilation. One that is already waiting does not wait
+    /// for new pods too, or a rollout could postpone it forever.
+    is_awaited: bool,
+    /// The number of signing jobs since the last compilation.
+    signing_run: usize,
     shares: Shares,
     /// The latest status updates, until a job writes them.
     statuses: Vec<Write>,
@@ -61,7 +66,6 @@ struct NamespaceSlot {
 #[derive(Default)]
 struct NodeSlot {
     state: NodeState,
-    is_running: bool,
     /// Set from a write until the cache has its result, before which another write would only conflict.
     is_paused: bool,
     shares: Shares,
@@ -87,12 +91,11 @@ impl Reconciler {
             context,
             namespaces: BTreeMap::new(),
             nodes: BTreeMap::new(),
-            namespace_queue: WorkQueue::default(),
+            namespace_queue: RoundRobin::default(),
             signing: VecDeque::new(),
             node_queue: WorkQueue::default(),
-            status_queue: WorkQueue::default(),
+            status_queue: RoundRobin::default(),
             namespace_jobs: 0,
-            node_jobs: 0,
             writing: BTreeSet::new(),
             failed: BTreeSet::new(),
         }
@@ -139,14 +142,13 @@ impl Reconciler {
             self.mark_dirty(name);
         }
         for name in &changes.node_inputs {
-            for node in self.namespaces[name].shares.keys() {
-                self.node_queue.push(name, node);
-            }
+            self.node_queue.submit(name, self.namespaces[name].shares.keys().cloned().collect());
         }
+
         for name in &changes.nodes {
             self.nodes.entry(name.clone()).or_default().is_paused = false;
-            self.node_queue.push(CLUSTER, name);
         }
+        self.node_queue.submit(NO_TENANT, Vec::from_iter(changes.nodes));
     }
 
     /// Lets the jobs whose writes have failed run again.
@@ -163,11 +165,9 @@ impl Reconciler {
     pub(crate) fn resync(&mut self) {
         for (name, slot) in &mut self.namespaces {
             slot.is_dirty = true;
-            self.namespace_queue.push(name, name);
+            self.namespace_queue.push(name);
         }
-        for name in self.nodes.keys() {
-            self.node_queue.push(CLUSTER, name);
-        }
+        self.node_queue.submit(NO_TENANT, self.nodes.keys().cloned().collect());
     }
 
     /// Returns a job that can start now. Run it, attempt its writes, and pass it to [`Self::finish`].
@@ -183,7 +183,7 @@ impl Reconciler {
         match task {
             Task::Publish(publication) => return self.finish_node(&name, *publication, &context, outcome),
             Task::Compile(state) | Task::Sign(state) => {
-                self.distribute(&name, &state.shares);
+                self.distribute(&name, &state);
                 if state.export_pods(&mut self.context) {
                     self.mark_dependents(&name);
                 }
@@ -211,41 +211,38 @@ impl Reconciler {
 
         let name = match self.signing.pop_front() {
             Some(name) => name,
-            None => {
-                self.namespace_queue.pop(|name| self.namespaces.get(name).is_some_and(NamespaceSlot::is_ready))?.name
-            }
+            None => self.namespace_queue.pop(|name| self.namespaces.get(name).is_some_and(NamespaceSlot::is_ready))?,
         };
         let slot = self.namespaces.get_mut(&name)?;
         let state = slot.state.take()?;
         self.namespace_jobs += 1;
 
-        let task = if state.has_unsigned_shares() {
+        let is_signing = state.has_unsigned_shares();
+
+        let task = if is_signing && !slot.interrupts_signing() {
+            slot.signing_run += 1;
             Task::Sign(state)
-        } else if slot.pending_nodes.take().is_some() {
+        } else if !is_signing && slot.pending_nodes.take_if(|count| *count == 0).is_some() {
             let findings = slot.shares.keys().filter_map(|node| self.nodes.get(node)?.findings.get(&name));
             Task::Report { state, findings: findings.cloned().collect(), statuses: Vec::new() }
         } else {
             slot.is_dirty = false;
+            slot.is_awaited = slot.pending_nodes.is_none() || (slot.is_awaited && is_signing);
+            slot.signing_run = 0;
             Task::Compile(state)
         };
         Some(Job { name, context: self.context.clone(), task })
     }
 
     fn next_node_job(&mut self) -> Option<Job> {
-        if self.node_jobs >= MAX_NODE_JOBS {
-            return None;
-        }
-
-        let is_ready = |slot: &NodeSlot| !slot.is_running && !slot.is_paused;
-        let Turn { name, owners } = self.node_queue.pop(|name| self.nodes.get(name).is_some_and(is_ready))?;
-        let slot = self.nodes.get_mut(&name)?;
-        slot.is_running = true;
-        self.node_jobs += 1;
+        let turn = self.node_queue.pop(|name| self.nodes.get(name).is_some_and(|slot| !slot.is_paused))?;
+        let name = turn.item.clone();
+        let slot = self.nodes.entry(name.clone()).or_default();
 
         let publication = Publication {
             state: take(&mut slot.state),
             shares: slot.shares.clone(),
-            owners,
+            turn,
             waiting: take(&mut slot.waiting),
             has_writes: false,
         };
@@ -258,29 +255,37 @@ impl Reconciler {
             return None;
         }
 
-        let name = self.status_queue.pop(|name| !self.writing.contains(name))?.name;
+        let name = self.status_queue.pop(|name| !self.writing.contains(name))?;
         let statuses = self.namespaces.get_mut(&name).map(|slot| take(&mut slot.statuses)).unwrap_or_default();
         self.writing.insert(name.clone());
         Some(Job { name, context: self.context.clone(), task: Task::WriteStatuses(statuses) })
     }
 
     /// Passes the changed shares of a namespace to their nodes.
-    fn distribute(&mut self, name: &str, shares: &Shares) {
+    fn distribute(&mut self, name: &str, state: &NamespaceState) {
         let Some(slot) = self.namespaces.get_mut(name) else { return };
+        let shares = &state.shares;
         let last = std::mem::replace(&mut slot.shares, shares.clone());
         let nodes = last.keys().chain(shares.keys());
         let changed: BTreeSet<_> = nodes.filter(|node| !is_same(last.get(*node), shares.get(*node))).collect();
-        *slot.pending_nodes.get_or_insert(0) += changed.len();
 
-        for node in changed {
-            let slot = self.nodes.entry(node.clone()).or_default();
-            match shares.get(node) {
+        slot.is_awaited |= state.has_new_rules;
+        let is_awaited = slot.is_awaited;
+        let pending_nodes = slot.pending_nodes.get_or_insert(0);
+
+        for node in &changed {
+            let slot = self.nodes.entry((*node).clone()).or_default();
+            match shares.get(*node) {
                 Some(share) => slot.shares.insert(name.to_owned(), Arc::clone(share)),
                 None => slot.shares.remove(name),
             };
-            slot.waiting.insert(name.to_owned());
-            self.node_queue.push(name, node);
+
+            if is_awaited && slot.waiting.insert(name.to_owned()) {
+                *pending_nodes += 1;
+            }
         }
+
+        self.node_queue.submit(name, changed.into_iter().cloned().collect());
     }
 
     /// Ends a job of a namespace that ran with the context `used`.
@@ -292,10 +297,10 @@ impl Reconciler {
         let is_signing = state.has_unsigned_shares();
         slot.state = Some(state);
 
-        if is_signing {
+        if is_signing && !slot.interrupts_signing() {
             self.signing.push_back(name.to_owned());
         } else if slot.is_dirty || slot.pending_nodes.is_some() {
-            self.namespace_queue.push(name, name);
+            self.namespace_queue.push(name);
         }
     }
 
@@ -304,7 +309,7 @@ impl Reconciler {
         slot.statuses = statuses;
 
         if !slot.statuses.is_empty() {
-            self.status_queue.push(name, name);
+            self.status_queue.push(name);
         } else if !slot.is_dirty && !self.context.cluster.has_namespace(name) {
             self.namespaces.remove(name);
             self.context.forget(name);
@@ -320,9 +325,8 @@ impl Reconciler {
     }
 
     fn finish_node(&mut self, name: &str, publication: Publication, used: &Context, outcome: WriteOutcome) {
-        let Publication { mut state, shares, owners, waiting, has_writes } = publication;
+        let Publication { mut state, shares, turn, waiting, has_writes } = publication;
         state.record_outcome(name, &shares, outcome);
-        self.node_jobs -= 1;
 
         // A node that cannot be written must not hold up its namespaces.
         for namespace in &waiting {
@@ -330,16 +334,16 @@ impl Reconciler {
                 *pending -= 1;
             }
         }
-        if outcome != WriteOutcome::Written {
-            for owner in &owners {
-                self.node_queue.push(owner, name);
-            }
+
+        if outcome == WriteOutcome::Written {
+            self.node_queue.finish(turn);
+        } else {
+            self.node_queue.repeat(turn);
         }
 
         let Some(slot) = self.nodes.get_mut(name) else { return };
         let cluster = &self.context.cluster;
         let key = (String::new(), name.to_owned());
-        slot.is_running = false;
         slot.is_paused = has_writes && is_same(used.cluster.node_configs.get(&key), cluster.node_configs.get(&key));
 
         let is_changed = |namespace: &&String| slot.findings.get(*namespace) != state.findings.get(*namespace);
@@ -347,7 +351,7 @@ impl Reconciler {
         slot.findings.clone_from(&state.findings);
         slot.state = state;
 
-        if slot.shares.is_empty() && !cluster.nodes.contains_key(&key) && !self.node_queue.contains(name) {
+        if slot.shares.is_empty() && !cluster.nodes.contains_key(&key) && !self.node_queue.contains(&key.1) {
             self.nodes.remove(name);
         }
         for namespace in &affected {
@@ -361,7 +365,7 @@ impl Reconciler {
             NamespaceSlot { state: Some(Box::new(state)), ..NamespaceSlot::default() }
         });
         slot.is_dirty = true;
-        self.namespace_queue.push(name, name);
+        self.namespace_queue.push(name);
     }
 
     /// Queues the namespaces that use the results of `peer`. [`Self::return_state`] covers those with a running job.
@@ -369,16 +373,21 @@ impl Reconciler {
         for (name, slot) in &mut self.namespaces {
             if slot.state.as_ref().is_some_and(|state| state.dependencies.contains(peer)) {
                 slot.is_dirty = true;
-                self.namespace_queue.push(name, name);
+                self.namespace_queue.push(name);
             }
         }
     }
 }
 
 impl NamespaceSlot {
+    /// Returns whether the namespace compiles again before it signs for more nodes. It waits for its turn to do so.
+    fn interrupts_signing(&self) -> bool {
+        self.is_dirty && self.signing_run >= MIN_SIGNING_RUN
+    }
+
     /// Returns whether the namespace's next job can start. Only a report waits for nodes.
     fn is_ready(&self) -> bool {
         let Some(state) = &self.state else { return false };
-        state.has_unsigned_shares() || matches!(self.pending_nodes, None | Some(0))
+        self.is_dirty || state.has_unsigned_shares() || matches!(self.pending_nodes, None | Some(0))
     }
 }
