@@ -64,7 +64,7 @@ enum Benchmark {
     Failover,
     /// Start-up, memory, capture and scaling costs of `nova run` (needs root)
     Start,
-    /// Cost of a rule change and a pod move, for up to 10,000 workloads
+    /// The policy controller and nginx with 5,000 nodes, and with one large tenant
     Policy,
     /// The Kubernetes controller with 500 nodes and 10,000 pods (needs root)
     Kubernetes,
@@ -212,13 +212,21 @@ fn start_command(profile: &str, seconds: f64, rounds: usize) -> anyhow::Result<C
     Ok(bench)
 }
 
-/// Runs `policy/compiler/examples/bench_policy.rs`, and updates the report. A case is a list of fleet sizes.
+/// Runs `policy/compiler/examples/bench_policy`, and updates the report. A case is `fleet`, or a list of sizes for the
+/// large tenant.
 fn policy(args: &Args) -> anyhow::Result<ExitCode> {
     ensure!(args.seconds.is_none(), "`policy` does not support --seconds");
-    let bins = build_release()?;
-    let mut bench = Command::new(bins.join("examples/bench_policy"));
+    setup::install(&[ToolSet::Namespaces, ToolSet::BundleServer])?;
+
+    let mut bench = Command::new(build_release()?.join("examples/bench_policy"));
     bench.args(args.rounds.map(|rounds| format!("--rounds={rounds}")));
-    record("policy", bench.args(args.case.iter().flat_map(|sizes| ["--sizes", sizes])), args)
+    match args.case.as_deref() {
+        Some("fleet") => _ = bench.arg("--fleet"),
+        Some(sizes) => _ = bench.args(["--nodes=0", "--sizes", sizes]),
+        None => {}
+    }
+
+    record("policy", bench.envs(Stage::default().env()?), args)
 }
 
 /// Runs `nova-scenario bench-kubernetes`, and updates the report. A case is a number of nodes.

@@ -15,8 +15,8 @@ use anyhow::Context;
 
 use self::Tool::{Cached, GoClients, Kernel, Library, NodePackages, Package, Packages};
 use self::ToolSet::{
-    Agents, Arm64, Bench, Build, Cluster, Collector, Dist, Images, Installation, Interop, Kubernetes, Kvm, Lab,
-    LocalDemo, Memcheck, Microvm, Namespaces, Nova, Registry, Spire, Switch, Systemd,
+    Agents, Arm64, Bench, Build, BundleServer, Cluster, Collector, Dist, Images, Installation, Interop, Kubernetes,
+    Kvm, Lab, LocalDemo, Memcheck, Microvm, Namespaces, Nova, Registry, Spire, Switch, Systemd,
 };
 use self::packages::PackageSet;
 use self::pinned::Pinned;
@@ -44,6 +44,8 @@ pub(crate) enum ToolSet {
     Images,
     /// Proxies that the benchmarks compare against
     Bench,
+    /// The server for policy bundles
+    BundleServer,
     /// Third-party clients and servers, OPA and Vault
     Interop,
     /// The SPIRE server and agent
@@ -118,7 +120,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Interop], Package("dig", "bind9-dnsutils")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/statsd/__init__.py", "python3-statsd")),
     (&[Namespaces], Package("sysctl", "procps")),
-    (&[Bench, LocalDemo, Interop, Registry], Package("nginx", "nginx")),
+    (&[Bench, BundleServer, LocalDemo, Interop, Registry], Package("nginx", "nginx")),
     (&[Interop], Package("apache2", "apache2-bin")),
     // `redis-server` is the same binary as `redis-check-rdb`.
     (&[LocalDemo, Interop, Registry], Package("redis-check-rdb", "redis-tools")),

@@ -1,14 +1,17 @@
 //! Measures what the policy controller and a node pay for a fleet's policy. Run it with `cargo xtask bench policy`.
 //!
-//! The first table has the changes of a running controller. In the second, each step runs in its own process, so that
-//! its peak memory is its own and nothing is cached.
+//! The first table has a platform's fleet, with the shipped programs. The other two have one large tenant: first the
+//! changes of a running controller, and then steps that each run in their own process, so that their peak memory is
+//! their own and nothing is cached.
+
+mod fleet;
 
 use std::fmt;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, ensure};
 use clap::Parser;
@@ -61,7 +64,13 @@ struct Args {
     /// Number of times that each change is made
     #[arg(long, default_value_t = 15, value_parser = clap::value_parser!(u8).range(1..=50))]
     rounds: u8,
-    /// Measure only the running controller
+    /// Number of nodes in the platform's fleet, or 0 to leave it out
+    #[arg(long, default_value_t = 5000)]
+    nodes: usize,
+    /// Measure only the platform's fleet
+    #[arg(long)]
+    fleet: bool,
+    /// Leave out the steps that run in new processes
     #[arg(long)]
     running: bool,
     /// Print JSON instead of a table
@@ -121,6 +130,7 @@ struct Spread {
 struct Results {
     #[serde(skip)]
     text: String,
+    fleet: Option<fleet::FleetResults>,
     running: Vec<serde_json::Value>,
     rows: Vec<serde_json::Value>,
 }
@@ -133,20 +143,34 @@ fn main() -> anyhow::Result<()> {
     }
 
     ensure!(args.sizes.is_sorted() && args.sizes[0] >= 100, "--sizes must ascend from at least 100");
+    ensure!(args.nodes == 0 || args.nodes >= fleet::SMALL_FLEET, "--nodes must be at least {}", fleet::SMALL_FLEET);
 
     let mut results = Results::default();
+    if args.nodes > 0 {
+        let fleet = fleet::measure(args.nodes, args.rounds)?;
+        results.text += &format!("{fleet}\n");
+        results.fleet = Some(fleet);
+    }
+    if !args.fleet {
+        measure_large_tenant(&args, &mut results)?;
+    }
+
+    print!("{}", if args.json { format!("{}\n", json!(results)) } else { results.text });
+    Ok(())
+}
+
+fn measure_large_tenant(args: &Args, results: &mut Results) -> anyhow::Result<()> {
     results.text += RUNNING_NOTES;
     results.text += "\n| files | change | workloads | bundles | ms | time ratio | CPU ratio | CPU ms per bundle |\n";
     results.text += "|---|---|--:|--:|--:|--:|--:|--:|\n";
     let changes = [Change::Narrow, Change::Remove, Change::PodMove, Change::Wide];
-    measure_running(&args, Layout::Split, &changes, &mut results)?;
-    measure_running(&args, Layout::Single, &[Change::Narrow], &mut results)?;
+    measure_running(args, Layout::Split, &changes, results)?;
+    measure_running(args, Layout::Single, &[Change::Narrow], results)?;
 
     if !args.running {
-        measure_cold(&args, &mut results)?;
+        measure_cold(args, results)?;
     }
 
-    print!("{}", if args.json { format!("{}\n", json!(results)) } else { results.text });
     Ok(())
 }
 
@@ -206,6 +230,7 @@ impl Fleet {
             Change::PodMove => edit(dir, "workloads.yaml", "node: node-0,", "node: node-1,")?,
         }
 
+        self.wait_for_reread();
         let cpu_before = cpu_ms()?;
         let started = Instant::now();
         let bundles = reconcile(&mut self.controller)?;
@@ -221,6 +246,12 @@ impl Fleet {
         }
 
         Ok(sample)
+    }
+
+    /// Waits until the controller reads the first rules file again, which takes a second for each MiB of it.
+    fn wait_for_reread(&self) {
+        let size = fs::metadata(self.dir.path().join(FIRST_FILE)).map_or(0, |metadata| metadata.len());
+        std::thread::sleep(Duration::from_secs(size >> 20));
     }
 }
 
@@ -336,7 +367,7 @@ fn open(dir: &Path, is_gated: bool) -> anyhow::Result<DirectoryController> {
     Ok(DirectoryController::open(paths, config)?)
 }
 
-/// Runs one iteration of the loop of `nova-policy controller`, and returns the number of bundles that it wrote.
+/// Publishes the last change as `--once` does, and returns the number of bundles that were written.
 fn reconcile(controller: &mut DirectoryController) -> anyhow::Result<usize> {
     ensure!(controller.poll(true, now_ms()?), "the controller saw no change");
     let outcome = controller.reconcile(now_ms()?)?;
