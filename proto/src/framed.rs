@@ -118,6 +118,28 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Channel<S> {
         }
     }
 
+    /// Resolves once the peer has closed the underlying stream. Call it only after reading EOF, because it discards
+    /// input. It never resolves without framing, where a close looks like a half-close.
+    pub fn poll_peer_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let Self::Framed(framed) = self else { return Poll::Pending };
+        let mut padding = [0; PADDED_LEN];
+
+        loop {
+            let mut read = ReadBuf::new(&mut padding);
+            match ready!(Pin::new(&mut framed.inner).poll_read(cx, &mut read)) {
+                Ok(()) if read.filled().is_empty() => break,
+                Ok(()) => {}
+                Err(_) => return Poll::Ready(()),
+            }
+        }
+
+        // A peer that has shut down only its writing side still reads. Otherwise even an empty write fails.
+        match ready!(Pin::new(&mut framed.inner).poll_write(cx, &[])) {
+            Ok(_) => Poll::Pending,
+            Err(_) => Poll::Ready(()),
+        }
+    }
+
     /// Returns a reference to the underlying stream.
     pub fn get_ref(&self) -> &S {
         match self {

@@ -200,6 +200,24 @@ fn propagates_half_close_framed() {
     assert_eq!(read_to_end(&supervisor), [&data_record(b"resp"), FIN].concat());
 }
 
+/// A health check closes in this way every few seconds.
+#[test]
+fn frees_slot_when_app_ignores_close() {
+    let mut guest = Guest::new(true, |config| config.settings.max_connections = 8);
+    let _host = guest.host(15001);
+    guest.start();
+
+    let mut apps = Vec::new();
+    for _ in 0..10 {
+        let (mut supervisor, app) = guest.ingress();
+        supervisor.write_all(&[&data_record(b"req"), FIN].concat()).unwrap();
+        drop(supervisor);
+
+        assert_eq!(read_to_end(&app), b"req");
+        apps.push(app);
+    }
+}
+
 #[test]
 fn propagates_half_close_unframed() {
     let (guest, mut host) = Guest::started(false);

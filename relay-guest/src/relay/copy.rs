@@ -5,6 +5,7 @@
 //! | half-close | half-closed too (FIN record or `shutdown`); the reverse direction continues |
 //! | read error | reset (RST record or `SO_LINGER` 0), never closed cleanly |
 //! | write error | its input is discarded; data for it is still delivered in full, up to EOF or the app's reset |
+//! | the host closes a half-closed link | as for a write error, so that an app which ignores EOF cannot hold the slot |
 //!
 //! All connections share one read buffer, which is safe because the runtime is single-threaded and polls never nest.
 //! Only bytes that cannot be written immediately are copied, at most one buffer per direction, so an idle connection
@@ -92,6 +93,10 @@ async fn run(
         // The kernel reports a reset only once. If a write has taken it, the app's remaining data ends with EOF.
         up.source_reset = down.sink_reset;
 
+        if down.source_eof && !up.is_delivered() && link.poll_peer_closed(cx).is_ready() {
+            up.discard();
+        }
+
         let is_done = is_finished(up, down);
         if is_done || (sent.is_ready() && received.is_ready()) { Poll::Ready(Ok(())) } else { Poll::Pending }
     })
@@ -133,6 +138,14 @@ impl Pipe {
         self.done || self.discarding
     }
 
+    /// Gives up on the sink.
+    fn discard(&mut self) {
+        self.discarding = true;
+        self.pending = Vec::new();
+        self.sent = 0;
+        self.done = self.source_eof;
+    }
+
     /// Copies as much as possible. Resolves at EOF, or with an error if reading fails.
     fn poll<R, W>(&mut self, cx: &mut Context<'_>, source: &mut R, sink: &mut W) -> Poll<io::Result<()>>
     where
@@ -145,11 +158,8 @@ impl Pipe {
                 Err(PipeError::Source(error)) => return Poll::Ready(Err(error)),
                 Err(PipeError::Sink(error)) => {
                     tracing::debug!(%error, "write failed, discarding further input");
-                    self.discarding = true;
                     self.sink_reset |= error.kind() == io::ErrorKind::ConnectionReset;
-                    self.pending = Vec::new();
-                    self.sent = 0;
-                    self.done = self.source_eof;
+                    self.discard();
                 }
             }
         }

@@ -9,7 +9,7 @@ use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 
-use rustix::io::{Errno, read, writev};
+use rustix::io::{Errno, read, write, writev};
 use rustix::net::{Shutdown, shutdown};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
@@ -69,6 +69,11 @@ impl AsyncRead for UnixLink {
 
 impl AsyncWrite for UnixLink {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        // An empty write tests whether the peer has closed, and an empty `writev` never reaches the socket.
+        if buf.is_empty() {
+            return Poll::Ready(Ok(write(self.socket()?, buf)?));
+        }
+
         self.poll_write_vectored(cx, &[IoSlice::new(buf)])
     }
 
