@@ -321,8 +321,14 @@ fn unprivileged_command(
     Ok(exec)
 }
 
+/// Lists the children of this process. The list is empty if `/proc` belongs to another PID namespace, where the same
+/// numbers stand for other processes. The kernel kills the rest when this namespace's first process exits.
 fn child_pids() -> Vec<Pid> {
     let id = std::process::id();
+    if !fs::read_link("/proc/self").is_ok_and(|own| own.as_os_str() == id.to_string().as_str()) {
+        return Vec::new();
+    }
+
     let text = fs::read_to_string(format!("/proc/{id}/task/{id}/children")).unwrap_or_default();
     text.split_whitespace().filter_map(|pid| pid.parse().ok()).map(Pid::from_raw).collect()
 }

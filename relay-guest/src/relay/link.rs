@@ -78,8 +78,18 @@ impl LinkListener {
     pub(crate) fn bind(link: &HostLink, port: u32) -> io::Result<Self> {
         match link {
             HostLink::Vsock { host_cid } => Ok(Self::Vsock { listener: listen_vsock(port)?, host_cid: *host_cid }),
-            HostLink::Unix { dir } => Self::bind_for_any_user(&dir.join(format!("guest_{port}"))),
-            HostLink::Direct { dir } => Self::bind_for_any_user(&dir.join(GUEST_SOCKET_DIR).join(port.to_string())),
+            HostLink::Unix { .. } | HostLink::Direct { .. } => {
+                Self::bind_for_any_user(&Self::socket_path(link, port).unwrap_or_default())
+            }
+        }
+    }
+
+    /// Returns the path of the socket for `port`, or `None` on vsock.
+    pub(super) fn socket_path(link: &HostLink, port: u32) -> Option<PathBuf> {
+        match link {
+            HostLink::Vsock { .. } => None,
+            HostLink::Unix { dir } => Some(dir.join(format!("guest_{port}"))),
+            HostLink::Direct { dir } => Some(dir.join(GUEST_SOCKET_DIR).join(port.to_string())),
         }
     }
 

@@ -22,6 +22,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixListener;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::future::OptionFuture;
@@ -56,6 +57,8 @@ pub enum RelayError {
     Harden(#[source] nix::Error),
     #[error("cannot listen for the host on guest port {port}: {source}; is the guest's vsock driver loaded?")]
     Link { port: u32, source: io::Error },
+    #[error("cannot listen for the host at {path}: {source}; its directory must exist, and belong to the relay's user")]
+    LinkSocket { path: PathBuf, source: io::Error },
     #[error("cannot listen on {address} for {purpose}: {source}")]
     Bind { address: SocketAddrV4, purpose: String, source: io::Error },
     #[error(
@@ -120,8 +123,12 @@ impl Relay {
         }
 
         let port = config.settings.guest_port;
+        let link = &config.settings.link;
         let listener =
-            LinkListener::bind(&config.settings.link, port).map_err(|source| RelayError::Link { port, source })?;
+            LinkListener::bind(link, port).map_err(|source| match LinkListener::socket_path(link, port) {
+                Some(path) => RelayError::LinkSocket { path, source },
+                None => RelayError::Link { port, source },
+            })?;
 
         let flush_requests = match config.settings.link {
             HostLink::Vsock { .. } => Some(FlushListener::bind().map_err(RelayError::Flush)?),
