@@ -24,7 +24,6 @@ use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 
 use super::net::{NetError, netlink_error, with_netlink, write_sysctl};
 use crate::relay::router::QUEUE_LEN;
-use crate::relay::tun::DEVICE;
 use crate::sys;
 
 const TUN: &str = "/dev/net/tun";
@@ -49,8 +48,10 @@ pub(super) async fn prepare(config: &GuestConfig) -> Result<Option<OwnedFd>, Net
         return Ok(None);
     }
 
-    let tun = create_tun(config.relay_uid).map_err(NetError::Tun)?;
-    let index = nix::net::if_::if_nametoindex(DEVICE).map_err(|error| NetError::Tun(error.into()))?;
+    // The start scripts of Kubernetes apps look for the pod's address on eth0.
+    let name = if config.is_service() { "eth0" } else { "tun0" };
+    let tun = create_tun(name, config.relay_uid).map_err(NetError::Tun)?;
+    let index = nix::net::if_::if_nametoindex(name).map_err(|error| NetError::Tun(error.into()))?;
 
     // The app's GID equals its UID. Without `app_uid`, it inherits ours.
     let group = config.app_uid.unwrap_or_else(|| getegid().as_raw());
@@ -78,20 +79,20 @@ fn mapped_groups(gid_map: &str) -> (u32, u32) {
     ranges.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1))).unwrap_or((0, MAX_PING_GROUP))
 }
 
-fn create_tun(owner: Option<u32>) -> io::Result<OwnedFd> {
+fn create_tun(name: &str, owner: Option<u32>) -> io::Result<OwnedFd> {
     let file = OwnedFd::from(fs::OpenOptions::new().read(true).write(true).open(TUN)?);
-    sys::attach_tun(&file, DEVICE, owner)?;
+    sys::attach_tun(&file, name, owner)?;
     Ok(file)
 }
 
 async fn route_everything(handle: &Handle, index: u32, source_ip: Ipv4Addr) -> Result<(), NetError> {
     let mut up = LinkUnspec::new_with_index(index).mtu(CAPTURE_MTU).up().build();
     up.attributes.push(LinkAttribute::TxQueueLen(QUEUE_LEN));
-    handle.link().set(up).execute().await.map_err(netlink_error("bring tun0 up"))?;
+    handle.link().set(up).execute().await.map_err(netlink_error("bring the TUN device up"))?;
 
     // Apps skip loopback interfaces when they look for their own address.
     let add = handle.address().add(index, source_ip.into(), 32);
-    add.execute().await.map_err(netlink_error(&format!("add {source_ip}/32 to tun0")))?;
+    add.execute().await.map_err(netlink_error(&format!("add {source_ip}/32 to the TUN device")))?;
     let default = default_route(index, source_ip).build();
     handle.route().add(default).execute().await.map_err(netlink_error("add the default route"))
 }
@@ -102,7 +103,7 @@ fn default_route(index: u32, source_ip: Ipv4Addr) -> RouteMessageBuilder<Ipv4Add
 
 async fn route_icmp(handle: &Handle, index: u32, source_ip: Ipv4Addr) -> Result<(), NetError> {
     let up = LinkUnspec::new_with_index(index).up().build();
-    handle.link().set(up).execute().await.map_err(netlink_error("bring tun0 up"))?;
+    handle.link().set(up).execute().await.map_err(netlink_error("bring the TUN device up"))?;
     let default = default_route(index, source_ip).table_id(TABLE).build();
     handle.route().add(default).execute().await.map_err(netlink_error("add the ICMP route"))?;
     let icmp = vec![RuleAttribute::IpProtocol(IpProtocol::Icmp)];

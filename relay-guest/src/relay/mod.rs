@@ -15,7 +15,7 @@ mod ping;
 pub(crate) mod router;
 pub(crate) mod slots;
 pub(crate) mod stream;
-pub(crate) mod tun;
+mod tun;
 mod unix_link;
 
 use std::io;
@@ -200,7 +200,8 @@ fn start_router(
     budget: ConnectionBudget,
     tasks: &mut JoinSet<()>,
 ) -> Result<PacketRouter, RelayError> {
-    let tun = Arc::new(Tun::new(tun).map_err(|source| RelayError::Handover { name: tun::DEVICE.to_owned(), source })?);
+    let tun =
+        Arc::new(Tun::new(tun).map_err(|source| RelayError::Handover { name: "the TUN device".to_owned(), source })?);
     let address = config.capture_addr();
     let capture = config.settings.capture.then(|| Capture::start(config, Arc::clone(&tun), Arc::clone(slots), budget));
     let bind_error = |source| RelayError::Bind { address, purpose: "captured connections".into(), source };

@@ -13,7 +13,7 @@ use super::budget::ConnectionBudget;
 use super::capture::Capture;
 use super::packet::{self, DropReason, MAX_PACKET_LEN, Packet};
 use super::ping::PingSender;
-use super::tun::{DEVICE, Tun};
+use super::tun::Tun;
 
 /// Length of the device's queue with capture, in packets. The kernel drops packets beyond it, and a burst of UDP is
 /// often sent before the relay is scheduled.
@@ -47,7 +47,7 @@ impl PacketRouter {
                 read = self.tun.read(&mut self.buffer) => match read {
                     Ok(length) => self.route(length),
                     Err(error) => {
-                        tracing::error!(%error, device = DEVICE, "TUN device failed, ping and capture are unavailable");
+                        tracing::error!(%error, "TUN device failed, ping and capture are unavailable");
                         // Ingress and the proxy port still work.
                         std::future::pending().await
                     }

@@ -9,8 +9,6 @@ use std::os::fd::OwnedFd;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
-/// Name of the TUN device.
-pub(crate) const DEVICE: &str = "tun0";
 /// Size of `struct virtio_net_hdr`.
 const HEADER_LEN: usize = 10;
 /// `VIRTIO_NET_HDR_F_NEEDS_CSUM`
@@ -59,7 +57,7 @@ impl Tun {
         let header = [[flags, 0], linear_len.to_ne_bytes(), [0, 0], start.to_ne_bytes(), offset.to_ne_bytes()];
         // TUN writes are all-or-nothing, and IP tolerates loss, so there is no retry.
         if let Err(error) = rustix::io::writev(&self.0, &[IoSlice::new(header.as_flattened()), IoSlice::new(packet)]) {
-            tracing::debug!(%error, device = DEVICE, "failed to write a packet");
+            tracing::debug!(%error, "failed to write a packet to the TUN device");
         }
     }
 }

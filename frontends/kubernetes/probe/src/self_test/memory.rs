@@ -41,7 +41,7 @@ pub(super) async fn observe() -> anyhow::Result<()> {
     sleep(SHUTDOWN_TIMEOUT).await;
 
     // The device disappears with the relay.
-    ensure!(std::fs::exists("/sys/class/net/tun0")?, "the kernel killed nova's relay instead of the sidecar");
+    ensure!(std::fs::exists("/sys/class/net/eth0")?, "the kernel killed nova's relay instead of the sidecar");
     println!("the pod has survived");
     Ok(())
 }

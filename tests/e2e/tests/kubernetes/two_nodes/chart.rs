@@ -96,7 +96,7 @@ fn pod_needs_nova_network(cluster: &Cluster) -> anyhow::Result<()> {
     cluster.kubectl(&format!("delete pod --namespace={NAMESPACE} {agent}"))?;
     create_pod(cluster, "repaired", |_| {})?;
     let links = wait_until("the node is repaired", || cluster.exec(TRAPS, "repaired", "ip -o link show up"))?;
-    ensure!(links.contains("tun0") && !links.contains("eth0"), "{links}");
+    ensure!(links.contains("eth0") && !links.contains("link/ether"), "{links}");
     Ok(())
 }
 

@@ -86,7 +86,7 @@ fn isolation(cluster: &Cluster) -> anyhow::Result<()> {
                   find / -xdev -type s 2>/dev/null | wc -l; grep -c ' /.nova[/a-z]* [^ ]* ro,' /proc/mounts";
     let output = cluster.exec(NS, "client", script)?;
     let words: Vec<_> = output.split_whitespace().collect();
-    ensure!(words == ["/.nova:", "bin", "trust", "/sys/class/net:", "lo", "tun0", "0", "0", "2"], "{output}");
+    ensure!(words == ["/.nova:", "bin", "trust", "/sys/class/net:", "eth0", "lo", "0", "0", "2"], "{output}");
 
     let uid = field(cluster, "app", ".metadata.uid")?;
     let cgroups = cluster.on(NODE, &format!("cat /proc/{}/cgroup", relay_pid(cluster, &uid)?))?;

@@ -78,7 +78,11 @@ pub(super) fn deploy(cluster: &Cluster) -> anyhow::Result<()> {
 
     for pod in query(cluster, &format!("pods -n {SHOP}"), ".items[*].metadata.name")? {
         let status = cluster.exec(SHOP, &pod, "ip -oneline link show up")?;
-        ensure!(!status.contains("eth0"), "{pod} has a network interface: {status}");
+        ensure!(!status.contains("link/ether"), "{pod} has a network interface: {status}");
+
+        let address = query(cluster, &format!("pod {pod} -n {SHOP}"), ".status.podIP")?.concat();
+        let eth0 = cluster.exec(SHOP, &pod, "ip -4 address show dev eth0")?;
+        ensure!(eth0.contains(&format!("inet {address}/")), "{eth0}");
     }
 
     Ok(())
