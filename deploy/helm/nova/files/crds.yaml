@@ -508,6 +508,11 @@ spec:
                   The signed syscall profiles of the pods' containers, by `TENANT.WORKLOAD.<hex
                   image digest>`.
                 type: object
+              zone:
+                description: >-
+                  The node's label `topology.kubernetes.io/zone`, for the `trafficDistribution`
+                  of Services.
+                type: string
             type: object
           status:
             description: The state of a node. Admission lets only that node's agent write it.
@@ -519,7 +524,7 @@ spec:
                 type: string
               message:
                 default: ""
-                description: Why it cannot.
+                description: Why it cannot, or else a problem that affects its running pods.
                 type: string
               ready:
                 default: false

@@ -15,6 +15,9 @@ use serde::{Deserialize, Serialize};
 #[kube(printcolumn = r#"{"name": "Message", "type": "string", "jsonPath": ".status.message"}"#)]
 #[serde(default, rename_all = "camelCase")]
 pub struct NodeConfigSpec {
+    /// The node's label `topology.kubernetes.io/zone`, for the `trafficDistribution` of Services.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub zone: String,
     /// The node's pods, by UID.
     pub pods: BTreeMap<String, NodePod>,
     /// The time at which each workload that has left the node did so, by `TENANT/NAME`, in Unix seconds. The node's
@@ -82,7 +85,7 @@ pub struct NodePod {
 pub struct NodeConfigStatus {
     /// Whether the node can start pods.
     pub ready: bool,
-    /// Why it cannot.
+    /// Why it cannot, or else a problem that affects its running pods.
     pub message: String,
     /// Why the node cannot run pods of the class `nova`. Empty if it can.
     pub kata_problem: String,

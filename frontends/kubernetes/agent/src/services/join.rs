@@ -31,6 +31,8 @@ pub(super) struct Join {
     pods: Pods,
     /// The name of this node.
     node: String,
+    /// The zone of this node, or empty.
+    zone: String,
     changed: BTreeSet<String>,
     /// The encoded size of each published Service, and the total of each namespace.
     sizes: BTreeMap<String, usize>,
@@ -64,8 +66,24 @@ struct Address {
     pod_uid: Option<String>,
     ports: Arc<TargetPorts>,
     is_on_node: bool,
+    /// The zones whose clients should use it, from the Service's `trafficDistribution`.
+    zone_hints: Vec<String>,
+    /// Whether this node's clients should use it. `None` if it has no hint for nodes.
+    node_hint: Option<bool>,
     is_ready: bool,
     is_serving: bool,
+}
+
+/// The addresses of a Service that this node's clients may use.
+#[derive(Clone, Copy)]
+enum Topology<'a> {
+    Cluster,
+    /// `internalTrafficPolicy: Local`.
+    Node,
+    /// Those with a hint for this node.
+    HintedNode,
+    /// Those with a hint for this zone.
+    HintedZone(&'a str),
 }
 
 /// An address of a Service, and its pod if the controller lists one in the Service's namespace.
@@ -120,6 +138,13 @@ impl Join {
     pub(super) fn apply_inventory(&mut self, event: Event<PodInventory>) {
         for namespace in self.pods.apply(event) {
             self.changed.extend(self.services.in_namespace(&namespace).cloned());
+        }
+    }
+
+    pub(super) fn set_zone(&mut self, zone: &str) {
+        if self.zone != zone {
+            zone.clone_into(&mut self.zone);
+            self.changed.extend(self.services.owners.values().cloned());
         }
     }
 
@@ -184,7 +209,7 @@ impl Join {
             name,
             cluster_ips: info.cluster_ips.clone(),
             external_name: info.external_name.clone(),
-            backends: info.backends(members),
+            backends: info.backends(members, &self.zone),
             ports: info.ports.clone(),
             bypass_cluster_ip: may_have_nova_pods,
             client_affinity: info.has_affinity,
@@ -203,8 +228,9 @@ impl Join {
 
 impl ServiceInfo {
     /// Groups the addresses by workload and target ports.
-    fn backends(&self, mut members: Vec<Member<'_>>) -> Vec<proto::ServiceBackend> {
-        let is_eligible = |address: &Address| address.is_on_node || !self.is_node_local;
+    fn backends(&self, mut members: Vec<Member<'_>>, zone: &str) -> Vec<proto::ServiceBackend> {
+        let topology = self.topology(&members, zone);
+        let is_eligible = |address: &Address| topology.includes(address);
         let is_ready = |member: &Member<'_>| member.address.is_ready && is_eligible(member.address);
 
         // An address can be in two slices while it moves between them.
@@ -232,6 +258,29 @@ impl ServiceInfo {
         backends.into_values().collect()
     }
 
+    /// Follows kube-proxy (KEP-2433, KEP-3015): hints apply if every ready address has one, and one of them is for us.
+    fn topology<'a>(&self, members: &[Member<'_>], zone: &'a str) -> Topology<'a> {
+        if self.is_node_local {
+            return Topology::Node;
+        }
+
+        // The name of a headless Service resolves to all its pods.
+        if self.cluster_ips.is_empty() {
+            return Topology::Cluster;
+        }
+
+        let ready = || members.iter().map(|member| member.address).filter(|address| address.is_ready);
+        let has_address = |topology: Topology<'_>| ready().any(|address| topology.includes(address));
+
+        if ready().all(|address| address.node_hint.is_some()) && has_address(Topology::HintedNode) {
+            Topology::HintedNode
+        } else if ready().all(|address| !address.zone_hints.is_empty()) && has_address(Topology::HintedZone(zone)) {
+            Topology::HintedZone(zone)
+        } else {
+            Topology::Cluster
+        }
+    }
+
     fn backend(&self, workload: &str, targets: &TargetPorts) -> proto::ServiceBackend {
         let mut backend = proto::ServiceBackend { workload_id: workload.to_owned(), ..Default::default() };
         for port in &self.ports {
@@ -239,6 +288,17 @@ impl ServiceInfo {
             ports.extend(targets.get(&port.name).map(|target| (port.port, *target)));
         }
         backend
+    }
+}
+
+impl Topology<'_> {
+    fn includes(self, address: &Address) -> bool {
+        match self {
+            Self::Cluster => true,
+            Self::Node => address.is_on_node,
+            Self::HintedNode => address.node_hint == Some(true),
+            Self::HintedZone(zone) => address.zone_hints.iter().any(|hint| hint == zone),
+        }
     }
 }
 
@@ -298,12 +358,18 @@ impl Address {
         let conditions = endpoint.conditions.unwrap_or_default();
         let is_ready = conditions.ready.unwrap_or(true);
         let pod = endpoint.target_ref.filter(|target| target.kind.as_deref() == Some("Pod"));
+
+        let hints = endpoint.hints.unwrap_or_default();
+        let for_nodes = hints.for_nodes.filter(|nodes| !nodes.is_empty());
+
         Some(Self {
             ip: endpoint.addresses.into_iter().next()?,
             hostname: endpoint.hostname,
             pod_uid: pod.and_then(|pod| pod.uid),
             ports: Arc::clone(ports),
             is_on_node: endpoint.node_name.as_deref() == Some(node),
+            zone_hints: hints.for_zones.into_iter().flatten().map(|zone| zone.name).collect(),
+            node_hint: for_nodes.map(|nodes| nodes.iter().any(|hint| hint.name == node)),
             is_ready,
             is_serving: conditions.serving.unwrap_or(is_ready),
         })

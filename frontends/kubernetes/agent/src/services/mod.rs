@@ -59,9 +59,13 @@ async fn publish_services(context: Context, table: Arc<EndpointTable>) -> Infall
     let mut inventories = pin!(watch_all(&context.client));
     let mut join = Join::new(&context.options.node);
 
+    let mut config = context.config.clone();
+    config.mark_changed();
+
     loop {
         tokio::select! {
             biased;
+            Ok(()) = config.changed() => join.set_zone(&config.borrow_and_update().zone),
             Some(event) = inventories.next() => join.apply_inventory(event),
             Some(event) = services.next() => join.apply_service(event),
             Some(event) = slices.next() => join.apply_slice(event),

@@ -181,3 +181,34 @@ fn keeps_cluster_ip_for_host_network() {
     join.apply_slice(Event::Apply(slice("web", &[(1, json!({}))])));
     assert!(!join.take_changes().unwrap().services["shop/web"].as_ref().unwrap().bypass_cluster_ip);
 }
+
+/// Returns the ready addresses of two pods with these hints, as a node in `zone` sees them.
+fn with_hints(cluster_ip: &str, zone: &str, pods: [(Value, bool); 2]) -> Vec<String> {
+    let mut endpoints = slice("web", &[1, 2].map(|n| (n, json!({"ready": pods[usize::from(n) - 1].1}))));
+    for (endpoint, (hints, _)) in endpoints.endpoints.iter_mut().zip(pods) {
+        endpoint.hints = from_value(hints).unwrap();
+    }
+
+    let mut join = synced(cluster_ip, &["web", "web"]);
+    join.apply_slice(Event::Apply(endpoints));
+    changes(&mut join);
+
+    join.set_zone(zone);
+    changes(&mut join)
+}
+
+#[test]
+fn honours_traffic_distribution() {
+    const BOTH: [&str; 1] = ["shop/web web 10.0.0.1,10.0.0.2"];
+    let zone = |name| json!({"forZones": [{"name": name}]});
+    let node = |name| json!({"forZones": [{"name": "a"}], "forNodes": [{"name": name}]});
+
+    assert_eq!(with_hints("10.96.0.5", "b", [(zone("a"), true), (zone("b"), true)]), ["shop/web web 10.0.0.2"]);
+    assert_eq!(with_hints("10.96.0.5", "a", [(node("n1"), true), (node("n2"), true)]), ["shop/web web 10.0.0.1"]);
+
+    // As in kube-proxy, the hints apply only if they are complete and leave a ready address.
+    assert_eq!(with_hints("10.96.0.5", "b", [(zone("a"), true), (zone("b"), false)]), ["shop/web web 10.0.0.1"]);
+    assert_eq!(with_hints("10.96.0.5", "c", [(zone("a"), true), (zone("b"), true)]), BOTH);
+    assert_eq!(with_hints("10.96.0.5", "b", [(Value::Null, true), (zone("b"), true)]), BOTH);
+    assert_eq!(with_hints("None", "b", [(zone("a"), true), (zone("b"), true)]), BOTH);
+}

@@ -18,6 +18,7 @@ use crate::cache::by_name;
 use crate::profiles::ProfileIndex;
 use crate::writes::{Write, WriteOutcome, owned_by, shorten};
 
+const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 /// Maximum size of the published reasons for rejected pods. The others cannot start either.
 const MAX_REJECTED_BYTES: usize = 200 << 10;
 /// Number of consecutive conflicts that make an outage. Single ones are normal, since the agent writes the status.
@@ -96,6 +97,7 @@ impl NodeState {
                 return Vec::new();
             }
         };
+        spec.zone = node.labels.as_ref().and_then(|labels| labels.get(ZONE_LABEL)).cloned().unwrap_or_default();
         spec.rejected_pods = planner.rejected_pods(&self.eviction.namespaces);
         if let Some(live) = live {
             spec.former_workloads = former_workloads(&live.spec, &spec, now_ms / 1000);

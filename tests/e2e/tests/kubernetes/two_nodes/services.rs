@@ -1,5 +1,7 @@
 //! Service names, external names and the node address guard, as seen by a pod on each node.
 
+use std::collections::BTreeSet;
+
 use anyhow::ensure;
 use nova_e2e::kubernetes::{Cluster, NODES, wait_until};
 use serde_json::{Value, json};
@@ -9,10 +11,14 @@ use super::query;
 const SCRIPT: &str = include_str!("apps/services.py");
 /// A client on each node, with the kubelet's `ndots:5` and with the webhook's default.
 const CLIENTS: [(&str, Option<&str>); 2] = [("search", Some("5")), ("plain", None)];
+const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 const REFUSED: &str = "ConnectionRefusedError";
 
 pub(super) fn resolve_names(cluster: &Cluster) -> anyhow::Result<()> {
     let result = deploy(cluster).and_then(|()| (0..CLIENTS.len()).try_for_each(|node| check_client(cluster, node)));
+    let result = result.and_then(|()| check_zones(cluster));
+
+    cluster.kubectl(&format!("label nodes --all {ZONE_LABEL}-"))?;
     cluster.kubectl("delete namespace names far --ignore-not-found")?;
     result
 }
@@ -82,6 +88,30 @@ fn check_client(cluster: &Cluster, node: usize) -> anyhow::Result<()> {
     }
 
     Ok(())
+}
+
+/// Checks that each client keeps to the replica of `web` in its own zone once the Service asks for that.
+fn check_zones(cluster: &Cluster) -> anyhow::Result<()> {
+    const CALLS: usize = 10;
+    let expect_replicas = |node: usize, expected: &[&str]| {
+        let script = format!("python3 -c \"$SCRIPT\" call {}", "http://web/ ".repeat(CALLS));
+        wait_until(&format!("the calls from {} reach {expected:?}", NODES[node]), || {
+            let output = cluster.exec("names", CLIENTS[node].0, &script)?;
+            let replicas: BTreeSet<_> = output.lines().filter_map(|line| line.split(' ').next()).collect();
+            ensure!(replicas.iter().eq(expected) && output.lines().count() == CALLS, "{output}");
+            Ok(())
+        })
+    };
+
+    for node in NODES {
+        cluster.kubectl(&format!("label node {node} {ZONE_LABEL}={node}"))?;
+    }
+    cluster.apply(pod("names", "web-far", 1, &json!({})))?;
+    expect_replicas(0, &["web", "web-far"])?;
+
+    cluster.kubectl(r#"patch service web -n names -p {"spec":{"trafficDistribution":"PreferClose"}}"#)?;
+    expect_replicas(0, &["web"])?;
+    expect_replicas(1, &["web-far"])
 }
 
 /// Returns the URLs for the client on `node`, each with the expected output of `services.py`.
