@@ -127,6 +127,16 @@ impl ClusterDns {
         Ok(Self { servers, domains })
     }
 
+    /// Returns why nova pods, which have only an IPv4 address, could resolve no name. The cluster's DNS Service has an
+    /// address of its primary family.
+    pub(crate) fn problem(&self) -> Option<String> {
+        let first = self.servers.first().filter(|_| !self.servers.iter().any(IpAddr::is_ipv4))?;
+        Some(format!(
+            "the cluster's DNS server {first} has no IPv4 address, and nova pods have only IPv4: use a cluster whose \
+             primary IP family is IPv4"
+        ))
+    }
+
     /// Returns the values on all lines that start with `keyword`.
     fn values<'a>(resolv_conf: &'a str, keyword: &str) -> Vec<&'a str> {
         let mut values = Vec::new();
@@ -177,5 +187,15 @@ mod tests {
         let expected = ClusterDns { servers: vec![[10, 96, 0, 10].into()], domains };
         assert_eq!(ClusterDns::parse(text).unwrap(), expected);
         assert!(ClusterDns::parse("nameserver 192.0.2.1\nsearch example.com\n").is_err());
+    }
+
+    #[test]
+    fn needs_ipv4_name_server() {
+        let problem =
+            |servers: &str| ClusterDns::parse(&format!("search a.svc.k8s svc.k8s k8s\n{servers}")).unwrap().problem();
+
+        assert!(problem("nameserver fd00::a\n").is_some_and(|problem| problem.contains("fd00::a")));
+        assert_eq!(problem("nameserver 10.96.0.10\n"), None);
+        assert_eq!(problem("nameserver fd00::a\nnameserver 10.96.0.10\n"), None);
     }
 }

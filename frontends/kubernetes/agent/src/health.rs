@@ -4,6 +4,7 @@
 //! as well, which holds a DaemonSet rollout at the first node where that fails.
 
 use std::convert::Infallible;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,8 +14,9 @@ use nova_daemon::component::{Component, ComponentRegistry};
 use nova_daemon::config::MetricsConfig;
 use nova_daemon::metrics::MetricsSnapshot;
 use nova_daemon::metrics_server::MetricsServer;
-use nova_proto::admin::Problem;
-use nova_proto::admin::supervisor::Request;
+use nova_proto::admin::supervisor::{EndpointView, Request};
+use nova_proto::admin::{Problem, ProblemCode, Readiness};
+use nova_proto::phase::PhaseReason;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -23,6 +25,7 @@ use crate::context::Context;
 use crate::supervisors::admin;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const SVID_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Time for which a problem must last before it is reported. The node then loses its label, and the kubelet rejects
 /// pods that were scheduled just before, so a restart of the agent or of containerd must not count.
 const GRACE_PERIOD: Duration = Duration::from_secs(20);
@@ -37,6 +40,37 @@ pub(crate) struct HealthReporter {
     pub(crate) expects_kata: bool,
 }
 
+/// A missed renewal, from the mildest.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum SvidState {
+    Overdue,
+    Expired,
+}
+
+impl SvidState {
+    /// The text has no times or counts, since each change is a write to the API server.
+    fn message(self) -> &'static str {
+        match self {
+            Self::Overdue => "SVIDs are overdue for renewal: check nova-controller, or SPIRE if it issues them",
+            Self::Expired => {
+                "SVIDs have expired, so mTLS calls fail: check nova-controller, or SPIRE if it issues them"
+            }
+        }
+    }
+}
+
+/// Asks a supervisor whether it has missed a renewal. One that does not respond is reported elsewhere.
+async fn svid_state(socket: &Path) -> Option<SvidState> {
+    let endpoints: Vec<EndpointView> = admin::query(socket, Request::Endpoints).await.ok()?;
+    if endpoints.iter().any(|endpoint| endpoint.reason == PhaseReason::SvidExpired) {
+        return Some(SvidState::Expired);
+    }
+
+    let readiness: Readiness = admin::query(socket, Request::Ready).await.ok()?;
+    let is_overdue = readiness.warnings.iter().any(|warning| warning.code == ProblemCode::SvidExpiring);
+    is_overdue.then_some(SvidState::Overdue)
+}
+
 impl HealthReporter {
     pub(crate) async fn run(self) -> Infallible {
         let allow_from = ["0.0.0.0/0", "::/0"].iter().filter_map(|network| network.parse().ok()).collect();
@@ -49,10 +83,23 @@ impl HealthReporter {
         // The agent has one thread, so any response shows that it is alive.
         let server = MetricsServer::new(config, is_workload, || async { true });
         let components = ComponentRegistry::new(vec![Arc::clone(&reporter) as Arc<dyn Component>]);
-        tokio::join!(server.run(components), reporter.update_status()).1
+        let overdue = watch::Sender::new(None);
+        tokio::join!(server.run(components), reporter.watch_svids(&overdue), reporter.update_status(&overdue)).2
     }
 
-    async fn update_status(&self) -> Infallible {
+    /// Sets `overdue` while a supervisor has an SVID that was not renewed. The supervisors know that for both issuers.
+    async fn watch_svids(&self, overdue: &watch::Sender<Option<&'static str>>) -> Infallible {
+        loop {
+            let slots = self.agent.node().table.slots();
+            let sockets: Vec<_> = slots.keys().filter_map(admin::socket).collect();
+            let states = join_all(sockets.iter().map(|socket| svid_state(socket))).await;
+
+            overdue.send_replace(states.into_iter().flatten().max().map(SvidState::message));
+            sleep(SVID_POLL_INTERVAL).await;
+        }
+    }
+
+    async fn update_status(&self, overdue: &watch::Sender<Option<&'static str>>) -> Infallible {
         let mut last_ready = Instant::now();
         loop {
             let missing = self.agent.missing_capabilities().borrow().first().map(|missing| missing.message.clone());
@@ -66,6 +113,7 @@ impl HealthReporter {
 
             if ready || last_ready.elapsed() > GRACE_PERIOD {
                 let message = self.problem().map(|problem| problem.message);
+                let message = message.or_else(|| overdue.borrow().map(str::to_owned));
                 let message = message.or_else(|| self.kata_notice()).or_else(|| self.outdated());
                 let message = message.unwrap_or_default();
                 self.context.status.send_if_modified(|status| {

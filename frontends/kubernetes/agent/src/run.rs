@@ -47,6 +47,7 @@ pub(crate) async fn run(mut options: Options) -> anyhow::Result<()> {
 
     let (config_tx, config) = watch::channel(Arc::new(node_config::cached()));
     let context = Context { options, dns, client, config, status, health: Health::default() };
+    context.health.set("dns", context.dns.problem());
 
     let mut tasks = JoinSet::new();
     tasks.spawn(node_config::run(context.clone(), config_tx));

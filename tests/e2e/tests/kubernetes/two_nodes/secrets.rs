@@ -160,9 +160,29 @@ pub(super) fn renew_under_load(cluster: &Cluster) -> anyhow::Result<()> {
             ensure!(failures.is_empty() && log.lines().count() > 4, "{failures:?}");
 
             println!("{} requests, none failed", log.lines().count());
-            Ok(())
+            report_expired_svids(cluster)
         })
     })
+}
+
+/// Stops the controller until the first node reports that its SVIDs have expired.
+fn report_expired_svids(cluster: &Cluster) -> anyhow::Result<()> {
+    let scale =
+        |count: u8| cluster.kubectl(&format!("scale -n {NAMESPACE} deployment/nova-controller --replicas={count}"));
+    let wait_for_message = |is_expected: fn(&str) -> bool| {
+        wait_until("the NodeConfig has the expected message", || {
+            let message = cluster.kubectl(&format!("get nodeconfig {} -o jsonpath={{.status.message}}", NODES[0]))?;
+            ensure!(is_expected(&message), "{message}");
+            Ok(())
+        })
+    };
+
+    scale(0)?;
+    let reported = wait_for_message(|message| message.starts_with("SVIDs have expired"));
+    scale(2)?;
+
+    reported?;
+    wait_for_message(|message| !message.contains("SVIDs"))
 }
 
 /// Runs SPIRE on the first node. Entries are registered by hand, as the SPIRE controller manager would.
