@@ -23,6 +23,11 @@ pub(super) fn explain_and_allow(cluster: &Cluster) -> anyhow::Result<()> {
         let explanation = run(&viewer, &format!("why --cluster {id}"))?;
         ensure!(explanation.contains("unlisted") && explanation.contains("nova allow"), "{explanation}");
 
+        let digest = format!("sha256:{}", "0".repeat(64));
+        let error =
+            run(&viewer, &format!("profile propose -n cli {digest}")).err().context("a profile was proposed")?;
+        ensure!(error.to_string().contains("pods/exec"), "{error}");
+
         for args in ["observe --all-namespaces", "observe --namespace=default", "observe --audit-logs"] {
             let error = run(&viewer, args).err().with_context(|| format!("`{args}` ignores RBAC"))?;
             ensure!(error.to_string().contains("Forbidden"), "{error}");

@@ -68,6 +68,7 @@ pub(super) fn records(
     let scope = Scope::new(namespace, &kubectl.run(&created)?);
 
     let read = read_nodes(kubectl, &scope, nova_namespace, log).unwrap_or_else(|error| {
+        log.mark_unreadable();
         log.add_gap(format!(
             "only Events were read, which are a sample of the calls. The audit logs need the rights to list \
              NodeConfigs and to exec into pods of {nova_namespace} ({error:#})"
@@ -114,7 +115,10 @@ fn read_nodes<L: RecordLog>(
         match result {
             Ok(()) => _ = read.insert(node, config),
             Err(error) => {
-                log.add_gap(format!("node {node} is unreadable, and its Events are only a sample: {error:#}"))
+                if agents.contains_key(&node) {
+                    log.mark_unreadable();
+                }
+                log.add_gap(format!("node {node} is unreadable, and its Events are only a sample: {error:#}"));
             }
         }
     }

@@ -43,6 +43,8 @@ struct SyscallLog {
     image: ImageDigest,
     by_workload: BTreeMap<String, Vec<SyscallRecord>>,
     gaps: BTreeSet<String>,
+    /// Whether a node's recordings could not be read. Events have only denials.
+    is_unreadable: bool,
 }
 
 /// The pods that a profile is for.
@@ -164,7 +166,7 @@ fn parse_digest(reference: &str) -> Result<ImageDigest, String> {
 
 impl SyscallLog {
     fn new(image: ImageDigest) -> Self {
-        Self { image, by_workload: BTreeMap::new(), gaps: BTreeSet::new() }
+        Self { image, by_workload: BTreeMap::new(), gaps: BTreeSet::new(), is_unreadable: false }
     }
 
     fn records(&self, workload: &str) -> impl Iterator<Item = &SyscallRecord> {
@@ -203,6 +205,14 @@ impl SyscallLog {
         }
 
         let gaps = section("\nIncomplete log", self.gaps.iter().cloned());
+        if self.is_unreadable {
+            return anyhow::anyhow!(
+                "cannot read the nodes' recordings: that needs the rights to list NodeConfigs, and to list pods and \
+                 create pods/exec in nova's namespace, so ask a cluster administrator to run this command{}",
+                gaps.trim_end()
+            );
+        }
+
         anyhow::anyhow!(
             "no recording of this image in namespace {namespace}: only nova pods are recorded that name the image by \
              this digest, and that were created while the namespace had the label nova.io/record-syscalls=true{}",
@@ -235,6 +245,10 @@ impl RecordLog for SyscallLog {
         } else {
             self.add_gap(format!("only {MAX_RECORDS} records of {:.63} were read", record.workload));
         }
+    }
+
+    fn mark_unreadable(&mut self) {
+        self.is_unreadable = true;
     }
 
     fn gaps(&mut self) -> &mut BTreeSet<String> {

@@ -21,6 +21,9 @@ pub(super) trait RecordLog {
     /// Returns the reasons why records may be missing.
     fn gaps(&mut self) -> &mut BTreeSet<String>;
 
+    /// Notes that the audit logs of a node were out of reach, usually for lack of a right.
+    fn mark_unreadable(&mut self) {}
+
     /// Notes a reason why records may be missing.
     fn add_gap(&mut self, description: String) {
         let gaps = self.gaps();
