@@ -143,23 +143,14 @@ impl LogReader {
 
     fn scan_history(&self, mut visit: impl FnMut(&str) -> ControlFlow<()>) -> io::Result<()> {
         if let Some(Cursor { file, offset }) = &self.current
-            && scan_backwards(file, *offset, &mut visit)?.is_break()
+            && scan_file(file, *offset, &mut visit)?.is_break()
         {
             return Ok(());
         }
 
         for path in self.split_rotations()?.older {
             let Some(file) = open_existing(&path)? else { continue };
-            let flow = match decompress(&file)? {
-                Some(mut reader) => {
-                    let mut contents = Vec::new();
-                    reader.read_to_end(&mut contents)?;
-                    String::from_utf8_lossy(&contents).rsplit_terminator('\n').try_for_each(&mut visit)
-                }
-                None => scan_backwards(&file, file.metadata()?.len(), &mut visit)?,
-            };
-
-            if flow.is_break() {
+            if scan_file(&file, file.metadata()?.len(), &mut visit)?.is_break() {
                 break;
             }
         }
@@ -293,6 +284,15 @@ impl Cursor {
     }
 }
 
+/// Visits the lines of a file before `end`, or all of a compressed one, newest first.
+fn scan_file(file: &File, end: u64, visit: impl FnMut(&str) -> ControlFlow<()>) -> io::Result<ControlFlow<()>> {
+    let Some(mut reader) = decompress(file)? else { return scan_backwards(file, end, visit) };
+
+    let mut contents = Vec::new();
+    reader.read_to_end(&mut contents)?;
+    Ok(String::from_utf8_lossy(&contents).rsplit_terminator('\n').try_for_each(visit))
+}
+
 fn scan_backwards(
     file: &File,
     end: u64,
@@ -332,6 +332,25 @@ mod tests {
 
     fn append(path: &Path, text: &str) {
         File::options().create(true).append(true).open(path).unwrap().write_all(text.as_bytes()).unwrap();
+    }
+
+    #[test]
+    fn reads_compressed_log_twice() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut encoder = flate2::write::GzEncoder::new(file.as_file(), flate2::Compression::fast());
+        encoder.write_all(b"line\n").unwrap();
+        encoder.finish().unwrap();
+
+        let log = LogReader::open(file.path().to_owned()).unwrap();
+        for _ in 0..2 {
+            let mut lines = Vec::new();
+            let visit = |line: &str| {
+                lines.push(line.to_owned());
+                ControlFlow::Continue(())
+            };
+            log.history(visit).unwrap();
+            assert_eq!(lines, ["line"]);
+        }
     }
 
     #[test]

@@ -4,7 +4,7 @@
 
 use std::cmp::Reverse;
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io::{self, Read, Seek};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -25,12 +25,13 @@ const HEAD_LEN: u64 = 16 * 1024;
 /// Returns the rotated files of the log at `path`, newest first.
 ///
 /// Their names add an index or a date to the log's name, as in `audit.jsonl.2.gz` or `audit.jsonl-20260131`.
-/// Modification times are ignored, because compression may change them.
+/// Modification times are ignored, because compression may change them. So are symbolic links, which could lead to the
+/// log of another writer.
 pub fn rotations(path: &Path) -> Vec<PathBuf> {
     let path = &resolve(path);
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let entries = fs::read_dir(files::parent_dir(path)).into_iter().flatten().flatten();
-    let ranked = entries.filter_map(|entry| {
+    let ranked = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_file())).filter_map(|entry| {
         let other = entry.file_name().into_string().ok()?;
         let suffix = other.strip_prefix(&*name)?.strip_prefix(['.', '-'])?.trim_end_matches(".gz");
         let number: u64 = suffix.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()?;
@@ -133,7 +134,10 @@ pub(super) fn decompress(file: &File) -> io::Result<Option<impl Read + use<>>> {
         return Ok(None);
     }
 
-    Ok(Some(MultiGzDecoder::new(file.try_clone()?)))
+    // The clone shares its offset with `file`, which may have been read before.
+    let mut file = file.try_clone()?;
+    file.rewind()?;
+    Ok(Some(MultiGzDecoder::new(file)))
 }
 
 #[cfg(test)]
@@ -159,6 +163,7 @@ mod tests {
                 fs::write(dir.path().join(name), "").unwrap();
             }
             fs::write(dir.path().join(format!("{}.gz", expected[0])), "").unwrap();
+            std::os::unix::fs::symlink("ab.1", dir.path().join("a.4")).unwrap();
             assert_eq!(rotations(&dir.path().join("a")), expected.map(|name| dir.path().join(name)));
         }
     }
