@@ -2,7 +2,7 @@
 //! or objects. The text is not escaped.
 
 use crate::detail::DetailCode;
-use crate::network::{Direction, NetworkRecord, SkipAction, SkippedAddress, TOKEN_RULE};
+use crate::network::{Direction, InvalidCertificate, NetworkRecord, SkipAction, SkippedAddress, TOKEN_RULE};
 use crate::reason::Reason;
 use crate::syscall::{SyscallEvent, SyscallReason};
 use crate::verdict::Outcome;
@@ -77,7 +77,7 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
             "The token endpoint has the private address {dest_addr}. If that is expected, list it in \
              `token.endpoint.addresses` of the credential {credential}."
         ),
-        Reason::UpstreamIdentity if rule == TOKEN_RULE => format!(
+        Reason::UpstreamIdentity if rule == TOKEN_RULE && record.is_upstream_untrusted() => format!(
             "The certificate of {dest_host} is not trusted, or is for another name. For a private CA, set \
              `token.endpoint.ca` of the credential {credential}."
         ),
@@ -183,6 +183,9 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
         Reason::EndpointNotReady | Reason::ResolveFailed if detail == Some(DetailCode::NoAddressTable) => {
             String::from("The node agent had not sent its address table, so the address might be a workload's.")
         }
+        Reason::EndpointNotReady | Reason::HandshakeFailed if detail == Some(DetailCode::NoSvid) => {
+            explain_missing_certificate(record)
+        }
         Reason::EndpointNotReady => format!("{workload} is starting or has stopped."),
         Reason::Draining => format!("{workload} was stopping, or its port was removed."),
         Reason::LimitConnections if detail == Some(DetailCode::Handshakes) => {
@@ -206,15 +209,20 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
         Reason::PeerUntrusted => String::from(
             "The peer's certificate is not from a trusted CA, or is not valid for its identity or for this use.",
         ),
-        Reason::PeerExpired => String::from(
-            "The peer's certificate has expired or is not yet valid. Renew it, and check the clocks on both sides.",
-        ),
+        Reason::PeerExpired => explain_validity(record, "the client"),
         Reason::PeerRevoked => String::from("The peer's certificate has been revoked."),
         Reason::TokenMissing => String::from("The rules require a bearer token, and the request had none."),
         Reason::TokenInvalid => String::from("The request's bearer token failed verification."),
         Reason::TokenKeysUnavailable => String::from(
             "The bearer token could not be verified, because its issuer's keys were unavailable or too old.",
         ),
+        Reason::HandshakeFailed if detail == Some(DetailCode::RefusedValidity) => format!(
+            "The client rejected the certificate of {workload} as expired or not valid yet. Compare the clocks on both \
+             sides."
+        ),
+        Reason::HandshakeFailed if matches!(detail, Some(DetailCode::RefusedByPeer | DetailCode::RefusedHandshake)) => {
+            format!("The client rejected the certificate of {workload}. Only the client has the cause.")
+        }
         Reason::HandshakeFailed if is_inbound => String::from(
             "The TLS handshake failed. The client may have sent plaintext, which no rule admits from a workload's \
              address, or the two sides may have no version or cipher in common.",
@@ -291,7 +299,24 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
         }
         Reason::UpstreamProxy => format!("The proxy could not connect to {dest_host}."),
         Reason::UpstreamIdentity if detail == Some(DetailCode::RefusedByPeer) => {
-            format!("{dest_host} rejected the client certificate, or requires one.")
+            format!("{dest_host} rejected the client certificate, or requires one. {}", refer_to_server(record))
+        }
+        Reason::UpstreamIdentity if detail == Some(DetailCode::RefusedValidity) => format!(
+            "{dest_host} rejected the client certificate as expired or not valid yet. It is valid by this node's \
+             clock, so compare the clocks on both sides. {}",
+            refer_to_server(record)
+        ),
+        Reason::UpstreamIdentity if detail == Some(DetailCode::RefusedHandshake) => {
+            format!("{dest_host} refused the TLS handshake. {}", refer_to_server(record))
+        }
+        Reason::UpstreamIdentity if matches!(detail, Some(DetailCode::PeerExpired | DetailCode::PeerNotYetValid)) => {
+            explain_validity(record, dest_host)
+        }
+        Reason::UpstreamIdentity if detail == Some(DetailCode::PeerRevoked) => {
+            format!("The certificate of {dest_host} has been revoked.")
+        }
+        Reason::UpstreamIdentity if detail == Some(DetailCode::CaExpired) => {
+            format!("No certificate of the CA that the rule names for {dest_host} is valid now.")
         }
         Reason::UpstreamIdentity if detail == Some(DetailCode::WrongIdentity) && !credential.is_empty() => format!(
             "The certificate of {dest_host} is for another name or SPIFFE ID. A server with an SVID needs its exact ID \
@@ -307,10 +332,12 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
         Reason::UpstreamClosed => format!("{dest_host} closed the connection without responding."),
         Reason::UpstreamCancelled => format!("{dest_host} reset the HTTP/2 stream without responding."),
         Reason::CalleeDenied => format!(
-            "The caller's rules permitted the call, but the supervisor of {dest_host} denied it. It may have had an \
-             older or a newer policy."
+            "The caller's rules permitted the call, but the supervisor of {dest_host} denied it. {}",
+            refer_to_server(record)
         ),
-        Reason::CalleeUnavailable => format!("The supervisor of {dest_host} could not pass the call to its app."),
+        Reason::CalleeUnavailable => {
+            format!("The supervisor of {dest_host} could not serve the call. {}", refer_to_server(record))
+        }
         Reason::PingUnavailable => {
             String::from("This user may not send pings. Add its group to the sysctl net.ipv4.ping_group_range.")
         }
@@ -334,6 +361,45 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
         Reason::Aborted => String::from(
             "The call was cancelled before it finished, usually because the client left or the supervisor stopped.",
         ),
+    }
+}
+
+/// Explains that a certificate in the chain of `peer` had expired or was not valid yet.
+fn explain_validity(record: &NetworkRecord, peer: &str) -> String {
+    let is_early = record.detail_code() == Some(DetailCode::PeerNotYetValid);
+    let remedy =
+        if is_early { "Compare the clocks of this node and the issuer." } else { "Renew it, or check the clock." };
+
+    let Some(InvalidCertificate { name, not_before, not_after }) = record.certificate.as_deref() else {
+        let state = if is_early { "was not valid yet" } else { "had expired" };
+        return format!("The certificate of {peer} {state}. {remedy}");
+    };
+
+    let subject = match name.as_str() {
+        "" => format!("The certificate of {peer} depends on a CA that"),
+        name => format!("The chain of {peer} has a certificate for {name} that"),
+    };
+    let period = if is_early { format!("is not valid before {not_before}") } else { format!("expired at {not_after}") };
+    format!("{subject} {period}, and this node's time was {:.19}Z. {remedy}", record.time)
+}
+
+/// Explains that the record's own workload had no certificate for a handshake.
+fn explain_missing_certificate(record: &NetworkRecord) -> String {
+    let workload = &record.workload;
+    let cause = match record.certificate.as_deref() {
+        Some(InvalidCertificate { not_after, .. }) => format!("The SVID of {workload} expired at {not_after}."),
+        None => format!("{workload} had no valid certificate of its own."),
+    };
+    format!("{cause} Check the identity source and the clock of its node.")
+}
+
+/// Says who knows why an outbound call was refused. A supervisor does not tell its callers, whose nodes it distrusts.
+fn refer_to_server(record: &NetworkRecord) -> String {
+    let is_workload = record.is_refused_by_callee() || record.callee().is_some();
+    match record.dest_ip() {
+        Some(address) if is_workload => format!("The node that runs {address} has the cause."),
+        None if is_workload => String::from("Its node has the cause."),
+        _ => String::from("Only that server has the cause."),
     }
 }
 

@@ -25,7 +25,10 @@ mod verdict;
 pub use code::Code;
 pub use detail::{CaRejection, Detail, DetailCode};
 pub use field::Field;
-pub use network::{Direction, NetworkRecord, Phase, RecordKind, RecordedInput, SkipAction, SkippedAddress, TOKEN_RULE};
+pub use network::{
+    Direction, InvalidCertificate, NetworkRecord, Phase, RecordKind, RecordedInput, SkipAction, SkippedAddress,
+    TOKEN_RULE,
+};
 pub use open_calls::OpenCalls;
 pub use reason::{PublicReason, Reason};
 pub use record::{LogRecord, Record, RetentionLimit};

@@ -119,6 +119,9 @@ pub struct NetworkRecord {
     /// A more specific code, or a sentence if the app rejected the interception CA.
     #[serde(skip_serializing_if = "Code::is_absent")]
     pub detail: Code<Detail>,
+    /// The certificate whose validity period made a handshake fail.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub certificate: Option<Box<InvalidCertificate>>,
     /// Error text sent to the client.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub fault: String,
@@ -201,6 +204,22 @@ pub struct SkippedAddress {
     /// A more specific code.
     #[serde(skip_serializing_if = "Code::is_absent")]
     pub detail: Code<DetailCode>,
+}
+
+/// A certificate that had expired or was not valid yet, by the clock of the node that wrote the record.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct InvalidCertificate {
+    /// Its SPIFFE ID, DNS name or common name, which is not verified. Empty for a CA that this node trusts.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub name: String,
+    /// Start of its validity period, if that was in the future. RFC 3339, UTC.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub not_before: String,
+    /// End of its validity period, if that had passed. RFC 3339, UTC.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub not_after: String,
 }
 
 /// The parts of a policy input that the other fields of its record do not imply, as a JSON merge patch (RFC 7396).
@@ -356,6 +375,45 @@ impl NetworkRecord {
     /// Returns whether the callee's supervisor refused the call, and so has the record with the cause.
     pub fn is_refused_by_callee(&self) -> bool {
         matches!(self.reason.known(), Some(Reason::CalleeDenied | Reason::CalleeUnavailable))
+    }
+
+    /// Returns whether another workload's supervisor ended the TLS handshake. It never learned the call's ID.
+    pub fn is_handshake_refused_by_callee(&self) -> bool {
+        let is_refused = matches!(
+            self.detail_code(),
+            Some(DetailCode::RefusedByPeer | DetailCode::RefusedValidity | DetailCode::RefusedHandshake)
+        );
+        self.reason == Reason::UpstreamIdentity && is_refused && self.callee().is_some()
+    }
+
+    /// Returns whether this node did not trust the issuer or the name of the upstream's certificate.
+    pub fn is_upstream_untrusted(&self) -> bool {
+        let has_other_cause = matches!(
+            self.detail_code(),
+            Some(
+                DetailCode::PeerExpired
+                    | DetailCode::PeerNotYetValid
+                    | DetailCode::PeerRevoked
+                    | DetailCode::CaExpired
+                    | DetailCode::RefusedByPeer
+                    | DetailCode::RefusedValidity
+                    | DetailCode::RefusedHandshake
+            )
+        );
+        self.reason == Reason::UpstreamIdentity && !has_other_cause
+    }
+
+    /// Returns the tenant and the name of the workload that an outbound call is for.
+    pub fn callee(&self) -> Option<(&str, &str)> {
+        if self.direction != Direction::Egress || self.dest_host.is_empty() {
+            return None;
+        }
+
+        match self.dest_host.strip_suffix(".nova") {
+            Some(host) => host.split_once('.').map(|(name, tenant)| (tenant, name)),
+            None if self.dest_host.contains(['.', ':']) => None,
+            None => Some((&self.tenant, &self.dest_host)),
+        }
     }
 
     /// Returns the IP address in `dest_addr`, which may include a port.

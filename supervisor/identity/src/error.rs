@@ -2,9 +2,11 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::time::{Duration, UNIX_EPOCH};
 
 use nova_daemon::error_chain;
 use nova_proto::ids::{InvalidIdError, SpiffeId};
+use rustls::pki_types::UnixTime;
 
 use crate::LeafError;
 
@@ -133,10 +135,12 @@ pub enum IdentifyError {
     /// An external CA signed an ID in the local trust domain or a federated one.
     #[error("external CA {ca} signed {spiffe_id}, which must be verified by its own trust domain's bundle")]
     OwnDomainFromForeignCa { ca: String, spiffe_id: SpiffeId },
-    #[error("a certificate in the chain has expired")]
-    Expired,
-    #[error("a certificate in the chain is not valid yet")]
-    NotYetValid,
+    /// Holds the end of the certificate's validity period.
+    #[error("a certificate in the chain has expired, at {}", format_time(*.0))]
+    Expired(UnixTime),
+    /// Holds the start of the certificate's validity period.
+    #[error("a certificate in the chain is not valid yet, but from {}; check the clock", format_time(*.0))]
+    NotYetValid(UnixTime),
     #[error("a certificate in the chain was revoked")]
     Revoked,
     /// The revocation status of a certificate in the chain cannot be determined.
@@ -147,6 +151,15 @@ pub enum IdentifyError {
     /// The chain violates another rule of RFC 5280.
     #[error("the chain does not verify: {0}")]
     Chain(webpki::Error),
+}
+
+/// Formats a bound of a certificate's validity period as in RFC 3339.
+pub fn format_time(time: UnixTime) -> String {
+    /// The end of the year 9999, after which `humantime` fails.
+    const MAX_SECS: u64 = 253_402_300_799;
+
+    let time = UNIX_EPOCH + Duration::from_secs(time.as_secs().min(MAX_SECS));
+    humantime::format_rfc3339_seconds(time).to_string()
 }
 
 fn join(errors: &[IdentityError]) -> String {

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nova_model::host::Host;
 use nova_proto::ids::{InvalidIdError, SpiffeId};
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 use x509_parser::time::ASN1Time;
 
@@ -87,6 +87,27 @@ pub fn common_name(der: &CertificateDer<'_>) -> Option<String> {
     let certificate = parse_certificate(der).ok()?;
     let name = certificate.subject().iter_common_name().last()?;
     name.as_str().ok().map(str::to_owned)
+}
+
+/// Returns a name of the certificate if its validity period starts or ends at `bound`: its first URI or DNS name, or else
+/// its subject. For display only, never for authorization.
+pub fn name_with_bound(der: &CertificateDer<'_>, bound: UnixTime) -> Option<String> {
+    let certificate = parse_certificate(der).ok()?;
+    let validity = certificate.validity();
+    let bound = UNIX_EPOCH + Duration::from_secs(bound.as_secs());
+    if system_time(validity.not_before) != bound && system_time(validity.not_after) != bound {
+        return None;
+    }
+
+    let alternatives = certificate.subject_alternative_name().ok().flatten();
+    let names = alternatives.map_or(&[][..], |extension| &extension.value.general_names);
+    let uri = names.iter().find_map(|name| if let GeneralName::URI(uri) = name { Some(*uri) } else { None });
+    let dns = names.iter().find_map(|name| if let GeneralName::DNSName(dns) = name { Some(*dns) } else { None });
+
+    match uri.or(dns) {
+        Some(name) if !certificate.is_ca() => Some(name.to_owned()),
+        _ => Some(format!("\"{}\"", certificate.subject())),
+    }
 }
 
 /// Returns the certificate's expiry time, or `None` if it cannot be parsed.

@@ -35,8 +35,8 @@ pub use self::certificate::{ClientCertificate, ServerCertificate, read_client_ce
 pub use self::crl::{CrlSet, files as crl_files};
 pub use self::dev_ca::{DevCa, IssuedCertificate};
 pub use self::disk::{read_secret, versions_with_tenants};
-pub use self::error::{IdentifyError, IdentityError, JwtSvidError};
-pub use self::leaf::{CertificateNames, LeafError, common_name, not_after};
+pub use self::error::{IdentifyError, IdentityError, JwtSvidError, format_time};
+pub use self::leaf::{CertificateNames, LeafError, common_name, name_with_bound, not_after};
 pub use self::peer::{CertUsage, HostRoots, PeerIdentity, identify, reidentify, verify_host};
 pub use self::pod_ca::{CaExpiry, PodCa, PodCaCell, PodCaIssuer, PodLeaf, TrustSnapshot};
 pub use self::source::{DevSource, FilesSource, SpireSource, SpireTiming, open_source};

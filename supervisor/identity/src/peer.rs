@@ -280,8 +280,8 @@ fn to_identify_error(error: webpki::Error, peer_name: &str) -> IdentifyError {
         webpki::Error::UnknownIssuer | webpki::Error::InvalidSignatureForPublicKey => {
             IdentifyError::UnknownIssuer(peer_name.to_owned())
         }
-        webpki::Error::CertExpired { .. } => IdentifyError::Expired,
-        webpki::Error::CertNotValidYet { .. } => IdentifyError::NotYetValid,
+        webpki::Error::CertExpired { not_after, .. } => IdentifyError::Expired(not_after),
+        webpki::Error::CertNotValidYet { not_before, .. } => IdentifyError::NotYetValid(not_before),
         webpki::Error::CertRevoked => IdentifyError::Revoked,
         webpki::Error::UnknownRevocationStatus => {
             IdentifyError::RevocationUnknown("it has expired and its grace period is over".to_owned())

@@ -139,11 +139,14 @@ pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView
 /// Describes how the destination that the app dialed became the one that the policy evaluated.
 fn describe_service(record: &NetworkRecord) -> Option<String> {
     let NetworkRecord { dest_dialed, dest_service, dest_host, .. } = record;
-    if dest_service.is_empty() {
+    if dest_dialed.is_empty() {
         return None;
     }
 
     let port = record.dest_port?;
+    if dest_service.is_empty() {
+        return Some(format!("the app dialed {dest_dialed}, which leads to {dest_host}:{port}"));
+    }
     Some(format!("the app dialed {dest_dialed}, which is Service {dest_service} and leads to {dest_host}:{port}"))
 }
 
@@ -152,6 +155,11 @@ fn describe_other_end(state: &AdminState, record: &NetworkRecord) -> Option<Stri
     let NetworkRecord { decision_id: id, call_id, .. } = record;
     if !call_id.is_empty() {
         return Some(format!("this is the callee's decision {id}; the caller's is {call_id}"));
+    }
+    if let Some((tenant, name)) = record.callee().filter(|_| record.is_handshake_refused_by_callee()) {
+        return Some(format!(
+            "the callee never got this ID; on its node, run `nova doctor` and `nova observe --denied {tenant}/{name}`"
+        ));
     }
     if !record.is_refused_by_callee() {
         return None;

@@ -20,6 +20,7 @@ use crate::endpoint::EndpointSpec;
 use crate::endpoint::addresses::Route;
 use crate::protocol::message::{Headers, RequestParts};
 use crate::protocol::trace_context::TraceId;
+use crate::tls::CertificateFailure;
 
 /// Maximum addresses in a record besides the chosen one.
 const MAX_LISTED_ADDRESSES: usize = 8;
@@ -176,6 +177,12 @@ impl Entry {
         if detail.is_some() {
             self.set_detail(detail);
         }
+    }
+
+    /// Names the certificate behind the record's detail. A dial may also have met that of another address.
+    pub(crate) fn set_certificate_failure(&mut self, failure: Option<CertificateFailure>) {
+        let own = failure.filter(|failure| self.event.detail == Some(Detail::Code(failure.detail)));
+        self.event.certificate = own.map(|failure| failure.certificate);
     }
 
     pub(crate) fn set_query(&mut self, query: String) {

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use compact_str::CompactString;
-use nova_audit::{Detail, Direction, NetworkRecord, Phase, Reason, RecordKind, SkipAction, Verdict};
+use nova_audit::{
+    Detail, Direction, InvalidCertificate, NetworkRecord, Phase, Reason, RecordKind, SkipAction, Verdict,
+};
 use nova_engine::decision::DecisionReason;
 use nova_engine::input::{AuditFields, Input};
 use nova_model::host::Authority;
@@ -88,6 +90,8 @@ pub struct AuditEvent {
     pub reason: Reason,
     /// A detail that refines `reason`, such as one from the request validator.
     pub detail: Option<Detail>,
+    /// The certificate whose validity period made a handshake fail.
+    pub certificate: Option<Box<InvalidCertificate>>,
     /// The defect in the request, as reported to its sender.
     pub fault: String,
     /// The message or error of a site module. Unlike `fault`, it is never reported to the client.
@@ -157,6 +161,7 @@ impl AuditEvent {
             verdict: Verdict::Deny,
             reason: Reason::Aborted,
             detail: None,
+            certificate: None,
             fault: String::new(),
             site_message: None,
             credential: String::new(),
@@ -281,6 +286,7 @@ impl AuditEvent {
         let policy_reason = self.policy_reason.map(DecisionReason::as_str);
         line.text("policy_reason", policy_reason.filter(|reason| *reason != self.reason.as_str()).unwrap_or_default())?;
         line.text("detail", self.detail.map_or("", Detail::as_str))?;
+        line.optional("certificate", self.certificate.as_deref())?;
         line.text("fault", &self.fault)?;
         line.optional("site_message", self.site_message.as_deref())?;
         line.text("credential", &self.credential)?;
@@ -437,6 +443,7 @@ mod tests {
             verdict: Verdict::Error,
             reason: Reason::ClientRejectedCa,
             detail: Some(Detail::Sentence(CaRejection::UnknownCa)),
+            certificate: Some(Box::new(InvalidCertificate { name: "a.test".into(), ..Default::default() })),
             fault: "a \"quoted\" name".into(),
             site_message: Some(Arc::new("site.rego: closed".into())),
             credential: "key".into(),

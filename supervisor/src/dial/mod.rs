@@ -58,7 +58,7 @@ use crate::net::dns::Resolver;
 use crate::net::guest::AppConnector;
 use crate::net::stream::Stream;
 use crate::net::{guest, outbound};
-use crate::tls::{TlsVersions, TrustCell};
+use crate::tls::{TlsVersions, TrustCell, with_certificate_failure};
 
 pub use self::balance::Selection;
 pub use self::failure::UpstreamDialError;
@@ -316,10 +316,11 @@ async fn record_dial<T>(
     record: &mut Record,
     dial: impl AsyncFnOnce(&mut Record) -> Result<T, UpstreamDialError>,
 ) -> Result<T, Reason> {
-    let result = tokio::time::timeout(DIAL_TIMEOUT, dial(record)).await;
+    let (result, certificate) = with_certificate_failure(tokio::time::timeout(DIAL_TIMEOUT, dial(record))).await;
     let result = result.inspect_err(|error| log_cause!(error, timeout = ?DIAL_TIMEOUT, "dial timed out"));
     result.unwrap_or(Err(UpstreamDialError::new(Reason::UpstreamTimeout))).map_err(|failure| {
         record.set_dial_failure(failure.addr, failure.detail);
+        record.set_certificate_failure(certificate);
         failure.reason
     })
 }

@@ -1,8 +1,9 @@
 //! TLS client configurations. Workloads are verified by SPIFFE ID, and external hosts by DNS name or SPIFFE ID.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use nova_identity::{CertUsage, HostRoots, RootSet, verify_host};
+use nova_identity::{CertUsage, HostRoots, IdentifyError, RootSet, verify_host};
 use nova_proto::ids::SpiffeId;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, verify_server_name};
@@ -11,6 +12,7 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, ClientConfig, Error};
+use x509_parser::time::ASN1Time;
 
 use super::chain_cache::identify_cached;
 use super::failure::{WorkloadVerifyError, other_certificate_error, to_rustls};
@@ -141,12 +143,12 @@ impl ServerCertVerifier for SpiffeVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         // rustls would continue without a client certificate, but a caller with no SVID must not connect at all.
-        if self.own_svid.as_ref().is_some_and(|svid| svid.current().is_none()) {
+        if self.own_svid.as_ref().is_some_and(|svid| svid.key().is_none()) {
             return Err(other_certificate_error(WorkloadVerifyError::NoSvid));
         }
 
-        let peer =
-            identify_cached(leaf, intermediates, &self.trust.load_full(), CertUsage::Server, now).map_err(to_rustls)?;
+        let peer = identify_cached(leaf, intermediates, &self.trust.load_full(), CertUsage::Server, now)
+            .map_err(|error| to_rustls(error, leaf, intermediates))?;
         if peer.ca != self.ca || peer.spiffe_id.as_ref() != Some(&self.expected) {
             let found = peer.label();
             let expected = self.expected.clone();
@@ -180,7 +182,7 @@ impl ServerCertVerifier for HostVerifier {
             return verify_pinned(leaf, name, now);
         }
 
-        verify_host(leaf, intermediates, roots, now).map_err(to_rustls)?;
+        verify_host(leaf, intermediates, roots, now).map_err(|error| to_rustls(error, leaf, intermediates))?;
         verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
         Ok(ServerCertVerified::assertion())
     }
@@ -191,9 +193,15 @@ impl ServerCertVerifier for HostVerifier {
 /// Checks the name and validity period of a server certificate that is itself the configured CA, as for a self-signed server.
 fn verify_pinned(leaf: &CertificateDer<'_>, name: &ServerName<'_>, now: UnixTime) -> Result<ServerCertVerified, Error> {
     let (_, cert) = x509_parser::parse_x509_certificate(leaf).map_err(|_| CertificateError::BadEncoding)?;
-    let validity = cert.validity().not_before.timestamp()..=cert.validity().not_after.timestamp();
-    if !i64::try_from(now.as_secs()).is_ok_and(|now| validity.contains(&now)) {
-        return Err(CertificateError::Expired.into());
+    let unix_time = |time: ASN1Time| {
+        UnixTime::since_unix_epoch(Duration::from_secs(time.timestamp().try_into().unwrap_or_default()))
+    };
+    let not_before = unix_time(cert.validity().not_before);
+    let not_after = unix_time(cert.validity().not_after);
+    if !(not_before..=not_after).contains(&now) {
+        let error =
+            if now < not_before { IdentifyError::NotYetValid(not_before) } else { IdentifyError::Expired(not_after) };
+        return Err(to_rustls(error, leaf, &[]));
     }
 
     // By default `openssl req -x509` writes no subjectAltName, and clients fall back to the common name.

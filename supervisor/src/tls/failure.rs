@@ -6,7 +6,10 @@ use std::sync::Arc;
 use nova_audit::{DetailCode, Reason};
 use nova_identity::{IdentifyError, LeafError};
 use nova_proto::ids::SpiffeId;
+use rustls::pki_types::CertificateDer;
 use rustls::{AlertDescription, CertificateError, Error, OtherError};
+
+use super::validity;
 
 /// The reason a TLS handshake failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
@@ -18,8 +21,10 @@ pub enum HandshakeError {
     UnknownIssuer,
     /// The peer's certificate was issued by a trusted CA but is not acceptable for this use.
     PeerUntrusted,
-    /// A certificate in the peer's chain is expired or not yet valid.
+    /// A certificate in the peer's chain has expired.
     PeerExpired,
+    /// A certificate in the peer's chain is not valid yet.
+    PeerNotYetValid,
     /// A certificate in the peer's chain has been revoked.
     PeerRevoked,
     /// The CRL covering the peer's certificate is stale or was not issued by its CA.
@@ -40,6 +45,10 @@ pub enum HandshakeError {
     WrongIdentity,
     /// The peer rejected our certificate.
     RejectedByPeer,
+    /// The peer rejected our certificate as expired or not valid yet. TLS has one alert for both.
+    RejectedValidity,
+    /// The peer sent `access_denied`, which rustls also does if it has no certificate of its own.
+    Refused,
     /// There is no valid SVID to present.
     NoSvid,
     Protocol,
@@ -61,6 +70,7 @@ impl HandshakeError {
             Self::UnknownIssuer => DetailCode::UnknownIssuer,
             Self::PeerUntrusted => DetailCode::PeerUntrusted,
             Self::PeerExpired => DetailCode::PeerExpired,
+            Self::PeerNotYetValid => DetailCode::PeerNotYetValid,
             Self::PeerRevoked => DetailCode::PeerRevoked,
             Self::RevocationUnknown => DetailCode::RevocationUnknown,
             Self::BadSan => DetailCode::BadSan,
@@ -71,6 +81,8 @@ impl HandshakeError {
             Self::CaConstraint => DetailCode::CaConstraint,
             Self::WrongIdentity => DetailCode::WrongIdentity,
             Self::RejectedByPeer => DetailCode::RefusedByPeer,
+            Self::RejectedValidity => DetailCode::RefusedValidity,
+            Self::Refused => DetailCode::RefusedHandshake,
             Self::NoSvid => DetailCode::NoSvid,
             Self::Protocol => DetailCode::Protocol,
             Self::Timeout => DetailCode::Timeout,
@@ -84,10 +96,15 @@ impl HandshakeError {
     pub fn reason(self) -> Reason {
         match self {
             Self::NoClientCert => Reason::NoClientCert,
-            Self::PeerExpired => Reason::PeerExpired,
+            Self::PeerExpired | Self::PeerNotYetValid => Reason::PeerExpired,
             Self::PeerRevoked => Reason::PeerRevoked,
             Self::Timeout => Reason::HandshakeTimeout,
-            Self::RejectedByPeer | Self::NoSvid | Self::Protocol | Self::Closed => Reason::HandshakeFailed,
+            Self::RejectedByPeer
+            | Self::RejectedValidity
+            | Self::Refused
+            | Self::NoSvid
+            | Self::Protocol
+            | Self::Closed => Reason::HandshakeFailed,
             Self::UnknownIssuer
             | Self::PeerUntrusted
             | Self::RevocationUnknown
@@ -99,6 +116,11 @@ impl HandshakeError {
             | Self::CaConstraint
             | Self::WrongIdentity => Reason::PeerUntrusted,
         }
+    }
+
+    /// Returns whether the peer ended the handshake with an alert that may concern our certificate.
+    fn is_rejection(self) -> bool {
+        matches!(self, Self::RejectedByPeer | Self::RejectedValidity | Self::Refused)
     }
 
     /// Classifies an I/O error from a tokio-rustls handshake.
@@ -135,7 +157,8 @@ impl From<&IdentifyError> for HandshakeError {
             IdentifyError::Leaf(LeafError::UriNames(_) | LeafError::NotSpiffe(_)) => Self::BadSan,
             IdentifyError::UnknownIssuer(_) => Self::UnknownIssuer,
             IdentifyError::OwnDomainFromForeignCa { .. } => Self::OwnDomainFromForeignCa,
-            IdentifyError::Expired | IdentifyError::NotYetValid => Self::PeerExpired,
+            IdentifyError::Expired(_) => Self::PeerExpired,
+            IdentifyError::NotYetValid(_) => Self::PeerNotYetValid,
             IdentifyError::Revoked => Self::PeerRevoked,
             IdentifyError::RevocationUnknown(_) => Self::RevocationUnknown,
             IdentifyError::Purpose => Self::ExtendedKeyUsage,
@@ -155,7 +178,7 @@ impl From<&IdentifyError> for HandshakeError {
 /// handshake. h2 keeps only the kind and the text of an I/O error.
 pub(crate) fn mark_certificate_rejection(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
-        Some(alert) if HandshakeError::from(alert) == HandshakeError::RejectedByPeer => {
+        Some(alert) if HandshakeError::from(alert).is_rejection() => {
             io::Error::new(io::ErrorKind::PermissionDenied, alert.clone())
         }
         _ => error,
@@ -178,11 +201,17 @@ pub(super) enum WorkloadVerifyError {
 
 /// Converts to a rustls error, which determines the alert sent: a specific one for common errors, otherwise
 /// `certificate_unknown`.
-pub(super) fn to_rustls(error: IdentifyError) -> Error {
+pub(super) fn to_rustls(
+    error: IdentifyError,
+    leaf: &CertificateDer<'_>,
+    intermediates: &[CertificateDer<'_>],
+) -> Error {
+    validity::note_peer(&error, leaf, intermediates);
+
     match error {
         IdentifyError::UnknownIssuer(_) => CertificateError::UnknownIssuer.into(),
-        IdentifyError::Expired => CertificateError::Expired.into(),
-        IdentifyError::NotYetValid => CertificateError::NotValidYet.into(),
+        IdentifyError::Expired(_) => CertificateError::Expired.into(),
+        IdentifyError::NotYetValid(_) => CertificateError::NotValidYet.into(),
         IdentifyError::Revoked => CertificateError::Revoked.into(),
         error => other_certificate_error(error),
     }
@@ -195,10 +224,8 @@ pub(super) fn other_certificate_error(error: impl std::error::Error + Send + Syn
 fn from_certificate_error(error: &CertificateError) -> HandshakeError {
     match error {
         CertificateError::UnknownIssuer => HandshakeError::UnknownIssuer,
-        CertificateError::Expired
-        | CertificateError::ExpiredContext { .. }
-        | CertificateError::NotValidYet
-        | CertificateError::NotValidYetContext { .. } => HandshakeError::PeerExpired,
+        CertificateError::Expired | CertificateError::ExpiredContext { .. } => HandshakeError::PeerExpired,
+        CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. } => HandshakeError::PeerNotYetValid,
         CertificateError::Revoked => HandshakeError::PeerRevoked,
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
             HandshakeError::ExtendedKeyUsage
@@ -226,11 +253,11 @@ fn from_alert(alert: AlertDescription) -> HandshakeError {
         AlertDescription::BadCertificate
         | AlertDescription::UnsupportedCertificate
         | AlertDescription::CertificateRevoked
-        | AlertDescription::CertificateExpired
         | AlertDescription::CertificateUnknown
         | AlertDescription::CertificateRequired
-        | AlertDescription::UnknownCA
-        | AlertDescription::AccessDenied => HandshakeError::RejectedByPeer,
+        | AlertDescription::UnknownCA => HandshakeError::RejectedByPeer,
+        AlertDescription::CertificateExpired => HandshakeError::RejectedValidity,
+        AlertDescription::AccessDenied => HandshakeError::Refused,
         _ => HandshakeError::Protocol,
     }
 }

@@ -23,6 +23,7 @@ mod peer_verifier;
 mod server;
 mod svid_cell;
 mod trust_cell;
+mod validity;
 mod web;
 
 use std::sync::{Arc, LazyLock};
@@ -40,6 +41,7 @@ pub use self::peer_verifier::{DEFAULT_PEER_GRACE, PeerVerifier, peer_identity};
 pub use self::server::{ClientAuth, TlsVersions, port_config, quickack, server_config};
 pub use self::svid_cell::SvidCell;
 pub use self::trust_cell::TrustCell;
+pub(crate) use self::validity::{CertificateFailure, with_certificate_failure};
 pub use self::web::web_roots_warning;
 pub use nova_identity::PeerIdentity;
 

@@ -83,7 +83,7 @@ impl ClientCertVerifier for PeerVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.identify(leaf, intermediates, now).map_err(to_rustls)?;
+        self.identify(leaf, intermediates, now).map_err(|error| to_rustls(error, leaf, intermediates))?;
         Ok(ClientCertVerified::assertion())
     }
 

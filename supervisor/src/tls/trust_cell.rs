@@ -45,13 +45,13 @@ impl TrustCell {
         let bundles = self.load_full();
         let now = UnixTime::now();
         let current = match identify_cached(leaf, intermediates, &bundles, usage, now) {
-            Err(IdentifyError::Expired | IdentifyError::NotYetValid) => reidentify(peer, &bundles, usage, now),
+            Err(IdentifyError::Expired(_) | IdentifyError::NotYetValid(_)) => reidentify(peer, &bundles, usage, now),
             result => result,
         };
 
         let current = current.map_err(|error| match HandshakeError::from(&error) {
             // The chain was valid at handshake time, so this concerns a certificate that was never part of it.
-            HandshakeError::PeerExpired => HandshakeError::UnknownIssuer,
+            HandshakeError::PeerExpired | HandshakeError::PeerNotYetValid => HandshakeError::UnknownIssuer,
             other => other,
         })?;
 

@@ -23,7 +23,9 @@ use crate::tls_support::{
 async fn rejection_for(own: &Ca, partner: &Ca, credential: Option<LeafCert>) -> HandshakeError {
     let trust = trust(own, &[("partner-ca", partner)]);
     let outcome = connect(&MtlsServer::new(svid_cell(own, SERVICE_A), &trust), &raw_client(credential)).await;
-    assert_eq!(outcome.client, Err(HandshakeError::RejectedByPeer), "the client must not receive any data");
+    let is_validity = matches!(outcome.server, Err(HandshakeError::PeerExpired | HandshakeError::PeerNotYetValid));
+    let rejection = if is_validity { HandshakeError::RejectedValidity } else { HandshakeError::RejectedByPeer };
+    assert_eq!(outcome.client, Err(rejection), "the client must not receive any data");
     outcome.server.expect_err("the server must reject the client")
 }
 
@@ -87,7 +89,7 @@ async fn rejects_leaf_outside_validity_period() {
     let hour = Duration::from_secs(3600);
     let not_yet_valid =
         own.issue_with(WORKLOAD_X, |p| set_validity(p, SystemTime::now() + hour, SystemTime::now() + 2 * hour));
-    assert_eq!(rejection_for(&own, &partner, Some(not_yet_valid)).await, HandshakeError::PeerExpired);
+    assert_eq!(rejection_for(&own, &partner, Some(not_yet_valid)).await, HandshakeError::PeerNotYetValid);
 
     let expired_leaf = partner.issue_with(PARTNER, expired);
     assert_eq!(rejection_for(&own, &partner, Some(expired_leaf)).await, HandshakeError::PeerExpired);
@@ -249,7 +251,7 @@ async fn fails_handshake_without_svid() {
         connect(&MtlsServer::new(cell, &trust), &workload_client(&svid_cell(&own, WORKLOAD_X), &trust, SERVICE_A))
             .await;
     assert_eq!(outcome.server, Err(HandshakeError::NoSvid));
-    assert_eq!(outcome.client, Err(HandshakeError::RejectedByPeer));
+    assert_eq!(outcome.client, Err(HandshakeError::Refused));
 }
 
 #[tokio::test]

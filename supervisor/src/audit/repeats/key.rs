@@ -45,6 +45,8 @@ impl<'a> RepeatKey<'a> {
             repeated: _,
             served: _,
             follows_open: _,
+            // A record that has one also has a detail.
+            certificate: _,
             kind,
             call_id,
             revision,

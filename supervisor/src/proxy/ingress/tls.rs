@@ -34,7 +34,7 @@ use crate::net::tls_records::RecordReader;
 use crate::protocol::preamble::{HELLO_LEN, Hello};
 use crate::tls::{
     ALPN_HTTP1, ALPN_HTTP1_0, ALPN_HTTP2, ALPN_NOVA, Certificates, ClientAuth, HandshakeError, PeerIdentity,
-    PeerVerifier, SvidCell, TlsVersions, peer_identity, port_config, quickack,
+    PeerVerifier, SvidCell, TlsVersions, peer_identity, port_config, quickack, with_certificate_failure,
 };
 
 /// Time allowed to receive a complete ClientHello, and again to finish the handshake once it has a permit. A busy
@@ -110,7 +110,8 @@ impl TlsTerminator {
         let mutual = mode.properties().client_certificate;
         // Boxed so that the handshake state does not enlarge the long-lived connection future.
         let handshake = Box::pin(self.handshake(endpoint, config, mutual, tcp, peer_addr.ip()));
-        let (reason, label, detail) = match handshake.await {
+        let (result, certificate) = with_certificate_failure(handshake).await;
+        let (reason, label, detail) = match result {
             Ok(accepted) => return Some(accepted),
             Err(TlsAcceptError::Unused(close)) => {
                 record.mark_unused(close);
@@ -123,6 +124,7 @@ impl TlsTerminator {
         endpoint.handshake_stats.record_failure(HandshakeKind::Ingress, label);
         record.deny(reason);
         record.set_detail(detail);
+        record.set_certificate_failure(certificate);
         None
     }
 

@@ -101,7 +101,7 @@ fn rejects_invalid_host_certificates() {
         ("wrong_identity", with_dns_names(&["api.test.evil.test", "xapi.test", "*.api.test"])),
         ("wrong_identity", with_dns_names(&[])),
         ("peer_expired", server_tls_config(&expired, protocols)),
-        ("peer_expired", server_tls_config(&future, protocols)),
+        ("peer_not_yet_valid", server_tls_config(&future, protocols)),
         (
             "extended_key_usage",
             LeafCert::issued_by(&node.web_ca, |params| {

@@ -54,10 +54,14 @@ pub(super) fn network(record: &NetworkRecord, reason: Reason, cause: String, por
         }
         Reason::LimitProcess => String::from("The node's supervisor had no file descriptors left."),
         Reason::NoClientCert => format!("{cause} A client outside nova needs a rule with `ordinary_pods` or `cidr`."),
-        Reason::HandshakeFailed if is_inbound => String::from(
-            "The TLS handshake failed. A port requires mutual TLS unless a rule admits the client with \
+        Reason::HandshakeFailed
+            if is_inbound && detail.is_none_or(|it| matches!(it, DetailCode::Protocol | DetailCode::Closed)) =>
+        {
+            String::from(
+                "The TLS handshake failed. A port requires mutual TLS unless a rule admits the client with \
              `ordinary_pods` or `cidr`.",
-        ),
+            )
+        }
         Reason::ClientRejectedCa => format!(
             "{cause} Restart the pod. If the app pins certificates or has its own CA file, remove `tls: intercept` \
              from the rule."
@@ -76,6 +80,7 @@ pub(super) fn network(record: &NetworkRecord, reason: Reason, cause: String, por
             "{dest_host} led to {dest_addr}, which is a node's own, link-local or reserved address. If the nodes' \
              operator exposes it as a host service, a rule with `host_service` can allow it."
         ),
+        Reason::UpstreamIdentity if !record.is_upstream_untrusted() => cause,
         Reason::UpstreamIdentity => {
             format!("{cause} For a private CA, add it to the chart's externalCAs and name it in the rule's `ca`.")
         }

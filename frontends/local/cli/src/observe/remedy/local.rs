@@ -117,6 +117,7 @@ pub(super) fn network(record: &NetworkRecord, reason: Reason, cause: String) -> 
         Reason::UpstreamProxy => {
             format!("{cause} If this host should not use the proxy, add it to NO_PROXY and run `nova node stop`.")
         }
+        Reason::UpstreamIdentity if !record.is_upstream_untrusted() => cause,
         Reason::UpstreamIdentity => format!(
             "The certificate of {dest_host} is not trusted on this machine, or is for another name. For a private \
              CA, install it on this machine and run `nova node stop`."
