@@ -31,7 +31,16 @@ pub fn dangerous_unverified_with(
     let Contents { manifest, data, modules, files } = read_contents(files, structured, check_modules)?;
     let expires = manifest.expires();
     let sha256 = hex::encode(digest::digest(&digest::SHA256, bundle));
-    Ok(VerifiedBundle { manifest, data: Json::Object(data), modules, files, key_id: String::new(), expires, sha256 })
+    Ok(VerifiedBundle {
+        manifest,
+        data: Json::Object(data),
+        modules,
+        files,
+        key_id: String::new(),
+        issued_at: None,
+        expires,
+        sha256,
+    })
 }
 
 /// Unverified bundle metadata, for display only.

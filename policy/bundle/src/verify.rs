@@ -43,6 +43,7 @@ pub struct VerifiedBundle {
     pub(super) modules: Vec<(String, String)>,
     pub(super) files: BTreeMap<String, Vec<u8>>,
     pub(super) key_id: String,
+    pub(super) issued_at: Option<u64>,
     pub(super) expires: Option<u64>,
     pub(super) sha256: String,
 }
@@ -76,6 +77,11 @@ impl VerifiedBundle {
     /// Returns the ID of the key that signed the bundle.
     pub fn key_id(&self) -> &str {
         &self.key_id
+    }
+
+    /// Returns the signer's time in Unix seconds, if the token has a valid `iat`. Verification does not depend on it.
+    pub fn issued_at(&self) -> Option<u64> {
+        self.issued_at
     }
 
     /// Returns the expiry time in Unix seconds: the earlier of the token's `exp` and the manifest's `metadata.expires`.
@@ -121,7 +127,8 @@ pub fn verify_with(
 
     let sha256 = hex::encode(digest::digest(&digest::SHA256, bundle));
     let Contents { manifest, data, modules, files } = contents;
-    Ok(VerifiedBundle { manifest, data: Json::Object(data), modules, files, key_id, expires, sha256 })
+    let issued_at = claims.iat.as_u64();
+    Ok(VerifiedBundle { manifest, data: Json::Object(data), modules, files, key_id, issued_at, expires, sha256 })
 }
 
 #[derive(Deserialize)]
@@ -131,6 +138,8 @@ pub(super) struct Claims {
     pub(super) scope: String,
     #[serde(default)]
     keyid: String,
+    #[serde(default)]
+    iat: serde_json::Value,
     exp: Option<Number>,
     nbf: Option<Number>,
 }

@@ -98,6 +98,10 @@ pub enum ProblemCode {
     PolicyExpiring,
     /// The last bundle was rejected for another reason.
     PolicyRejected,
+    /// The node's clock differs from that of the bundle's signer or server.
+    ClockSkew,
+    /// An endpoint has a port that the bundle does not list under that name.
+    PortMismatch,
     /// The SPIRE agent does not respond.
     SpireUnavailable,
     /// The supervisor is not a delegate of the SPIRE agent.

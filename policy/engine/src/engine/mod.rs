@@ -91,6 +91,7 @@ struct LoadedBundle {
     revision: String,
     serial: u64,
     expires: u64,
+    issued_at: Option<u64>,
     sha256: String,
     data: NodeData,
     external_cas: BTreeMap<String, CaCertificates>,
@@ -264,6 +265,7 @@ impl Policy {
             revision,
             serial,
             expires,
+            issued_at: bundle.issued_at(),
             sha256,
             data,
             external_cas,
@@ -291,6 +293,7 @@ impl Policy {
             revision: String::new(),
             serial: 0,
             expires: 0,
+            issued_at: None,
             sha256: String::new(),
             external_cas: decode_cas(&data)?,
             site: load_site_modules(&data)?,
@@ -404,6 +407,11 @@ impl Policy {
     /// Returns the bundle's expiry time in Unix seconds.
     pub fn expires_at(&self) -> u64 {
         self.loaded.expires
+    }
+
+    /// Returns the signer's time in Unix seconds, if the bundle states it.
+    pub fn issued_at(&self) -> Option<u64> {
+        self.loaded.issued_at
     }
 
     /// Returns the hex SHA-256 digest of the bundle file.

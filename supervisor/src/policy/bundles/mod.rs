@@ -2,6 +2,7 @@
 //!
 //! [`BundleFeed`] drives the process. The `verifier` module is the only code that turns bytes into a policy.
 
+mod clock;
 mod feed;
 mod http;
 mod rejection;

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use nova_daemon::metrics::MetricsSnapshot;
 use nova_proto::admin::supervisor::{BundleErrorView, PolicyView};
 
+use super::clock::OtherClocks;
 use super::rejection::BundleLoadError;
 
 /// Bounds of the period before a bundle's expiry in which operators are warned.
@@ -37,6 +38,7 @@ pub(super) struct FeedState {
     pub(super) active: Option<ActiveBundle>,
     /// The highest serial ever stored. Older bundles are rejected.
     pub(super) highest_serial: u64,
+    pub(super) clocks: OtherClocks,
     failures: BTreeMap<String, u64>,
     last_error: Option<BundleErrorView>,
     stale_warned: Option<u64>,

@@ -51,6 +51,8 @@ pub(super) const CAUSES: &[Cause] = &[
     fail("admin.failed", "check that this is an admin socket, and that nova and the daemon are of the same release"),
     fail("agent.disconnected", "start the node agent, or set [endpoints] control to its socket")
         .explains(&["agent.no_supervisor"]),
+    warn("clock.skew", "synchronize the clocks of this node and of the machine in the message, for example with NTP")
+        .locally("check this host's clock"),
     fail("spire.unavailable", "start the SPIRE agent, and check that [identity] socket is its admin_socket_path")
         .explains(&["svid.", "identity.", "app.blocked"]),
     fail("spire.unauthorized", "register the supervisor in SPIRE, and add its ID to the agent's authorized_delegates")
@@ -102,6 +104,8 @@ pub(super) const CAUSES: &[Cause] = &[
     .locally("read {log}"),
     fail("agent.not_ready", "provide what the message names; {log} has details"),
     fail("endpoint.no_policy", "publish a bundle whose --workloads file includes {subject}").explains(&["app.blocked"]),
+    warn("endpoint.port_mismatch", "give the port one name in the node agent's endpoint and in the workload table")
+        .locally("wait; if it persists, read {log}"),
     fail("endpoint.no_audit", "free space on the disk of the audit log"),
     fail("endpoint.failed", "look up the reason {subject} in docs/reference/phases.md"),
     fail("app.exited", "read the pod's logs for the cause, then `nova-agent restart {subject}`")
@@ -132,6 +136,8 @@ pub(super) fn id_of(code: ProblemCode) -> Option<&'static str> {
         ProblemCode::PolicyExpired => "policy.expired",
         ProblemCode::PolicyExpiring => "policy.expiring",
         ProblemCode::PolicyRejected => "policy.rejected",
+        ProblemCode::ClockSkew => "clock.skew",
+        ProblemCode::PortMismatch => "endpoint.port_mismatch",
         ProblemCode::SpireUnavailable => "spire.unavailable",
         ProblemCode::SpireUnauthorized => "spire.unauthorized",
         ProblemCode::IdentityInvalid => "identity.invalid",

@@ -14,7 +14,7 @@ mod watch;
 
 use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::digest;
 use nova_daemon::component::Component;
@@ -27,6 +27,7 @@ use nova_proto::admin::{Problem, ProblemCode};
 use nova_supervisor_config::{BundleSource, PolicyConfig};
 
 use super::MAX_BUNDLE_BYTES;
+use super::clock::ClockReading;
 use super::http::FetchTiming;
 use super::rejection::BundleLoadError;
 use super::status::{ActiveBundle, FeedState};
@@ -308,6 +309,7 @@ impl BundleFeed {
         let mut state = lock(&self.state);
         state.highest_serial = state.highest_serial.max(serial);
         state.active = Some(live);
+        state.clocks.signer = policy.issued_at().and_then(|time| ClockReading::from_unix_seconds(time, Instant::now()));
         state.clear_error();
         self.cell.activate(Some(Arc::new(policy)));
     }
@@ -329,7 +331,12 @@ impl BundleFeed {
         if lock(&self.state).record_failure(rejection, now) {
             let consequence =
                 if self.cell.load().is_some() { "keeping the active policy" } else { "everything is denied" };
-            tracing::error!(reason, error = %rejection, "policy bundle rejected: {consequence}");
+            let failure = match rejection {
+                BundleLoadError::Fetch(_) => "failed to fetch the policy bundle",
+                BundleLoadError::Read(_) => "failed to read the policy bundle",
+                _ => "policy bundle rejected",
+            };
+            tracing::error!(reason, error = %rejection, "{failure}: {consequence}");
         }
         FeedOutcome::Rejected(reason)
     }
@@ -372,10 +379,11 @@ impl Component for BundleFeed {
             warnings.push(Problem::new(ProblemCode::PolicyExpired, message));
         }
         if let Some(error) = status.last_error {
-            let message = format!("the last bundle was rejected ({}): {}", error.reason, error.message);
+            let message = format!("failed to load the latest bundle ({}): {}", error.reason, error.message);
             warnings.push(Problem::new(error.code, message));
         }
 
+        warnings.extend(lock(&self.state).clocks.warning(now, Instant::now()));
         warnings
     }
 

@@ -63,7 +63,7 @@ impl BundleFeed {
         // Only a 200 response shows this, because a 304 need not have a content type (RFC 9110, section 15.4.5).
         let mut long_poll = false;
         // Set while the server's bundle is rejected. It is fetched again at that time, since the keys, clock or disk may
-        // have been fixed. Until then the polls go on, so that its replacement does not wait for the backoff.
+        // have been fixed. Until then the polls continue, so that its replacement does not wait for the backoff.
         let mut retry_at: Option<Instant> = None;
 
         loop {
@@ -72,7 +72,10 @@ impl BundleFeed {
                 etag = None;
             }
 
-            let fetched = match server.fetch(etag.as_ref()).await {
+            let result = server.fetch(etag.as_ref()).await;
+            lock(&self.state).clocks.server = server.clock;
+
+            let fetched = match result {
                 Ok(fetched) => fetched,
                 Err(error) => {
                     self.reject(&BundleLoadError::Fetch(error), SystemTime::now());

@@ -15,6 +15,7 @@ use zeroize::Zeroizing;
 use super::{BundleFetchError, FetchTiming, jitter};
 use crate::net::http_client::{FetchError, FetchLimits, FetchResponse, RemoteService, ServiceConnection};
 use crate::policy::bundles::MAX_BUNDLE_BYTES;
+use crate::policy::bundles::clock::ClockReading;
 
 /// The content type with which a server signals long polling support in OPA's bundle protocol.
 const LONG_POLL_CONTENT_TYPE: &str = "application/vnd.openpolicyagent.bundles";
@@ -38,6 +39,8 @@ pub(crate) struct BundleClient {
     timeout: Duration,
     /// The connection of the last request, if that succeeded. A handshake costs a server far more than a poll.
     idle: Option<KeptConnection>,
+    /// The server's time in its last response.
+    pub(crate) clock: Option<ClockReading>,
 }
 
 struct KeptConnection {
@@ -57,6 +60,7 @@ impl BundleClient {
             wait: poll_wait,
             timeout: timing.timeout,
             idle: None,
+            clock: None,
         }
     }
 
@@ -74,6 +78,8 @@ impl BundleClient {
         }
 
         let (response, connection) = self.send(headers, limits).await.map_err(|error| self.map_error(error))?;
+        self.clock = ClockReading::from_headers(&response.headers, std::time::Instant::now());
+
         let fetched = self.parse_response(response, etag.is_some())?;
         self.idle = Some(connection);
         Ok(fetched)
