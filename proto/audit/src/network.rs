@@ -166,6 +166,10 @@ pub struct NetworkRecord {
     /// Payload bytes to the client.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes_out: Option<u64>,
+    /// Microseconds until an HTTP request was sent on, which include the wait for a connection, DNS, connecting, TLS
+    /// and earlier attempts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sent_after_us: Option<u64>,
     /// Duration in microseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub duration_us: Option<u64>,

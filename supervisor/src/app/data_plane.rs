@@ -246,7 +246,8 @@ impl DataPlane for NodeDataPlane {
         let links = self.links.clone();
         let spec = endpoint.spec();
         let port = port.clone();
-        async move { dial::check_health(&links, &spec, &port).await }.boxed()
+        let endpoint = Arc::clone(endpoint);
+        async move { dial::check_health(&links, &spec, &port, &endpoint.check_times).await }.boxed()
     }
 
     fn is_connected(&self, endpoint: &Arc<Endpoint>) -> BoxFuture<'static, bool> {

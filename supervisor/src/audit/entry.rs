@@ -185,6 +185,11 @@ impl Entry {
         self.event.certificate = own.map(|failure| failure.certificate);
     }
 
+    /// Records that a connection is ready for the request, which is sent now.
+    pub(crate) fn mark_sending(&mut self) {
+        self.event.sent_after_us = Some(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX));
+    }
+
     pub(crate) fn set_query(&mut self, query: String) {
         self.event.query = query;
     }

@@ -119,6 +119,8 @@ pub struct AuditEvent {
     pub bytes_in: u64,
     /// Payload bytes sent to the caller.
     pub bytes_out: u64,
+    /// The time until the last attempt to send an HTTP request began.
+    pub sent_after_us: Option<u64>,
     pub duration_us: u64,
     pub close: Option<Reason>,
     /// Number of records that a summary replaces.
@@ -176,6 +178,7 @@ impl AuditEvent {
             query_bytes: 0,
             bytes_in: 0,
             bytes_out: 0,
+            sent_after_us: None,
             duration_us: 0,
             close: None,
             count: None,
@@ -304,6 +307,7 @@ impl AuditEvent {
         let has_sizes = self.kind != RecordKind::Summary || self.repeated.is_some();
         line.optional("bytes_in", has_sizes.then_some(self.bytes_in))?;
         line.optional("bytes_out", has_sizes.then_some(self.bytes_out))?;
+        line.optional("sent_after_us", self.sent_after_us)?;
         line.optional("duration_us", has_sizes.then_some(self.duration_us))?;
         line.text("close", self.close.map_or("", Reason::as_str))?;
         line.optional("count", self.count)?;
@@ -458,6 +462,7 @@ mod tests {
             query_bytes: 2,
             bytes_in: 3,
             bytes_out: 4,
+            sent_after_us: Some(2),
             duration_us: 5,
             close: Some(Reason::Reset),
             count: Some(6),

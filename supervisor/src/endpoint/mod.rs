@@ -3,6 +3,7 @@
 pub mod addresses;
 mod admission;
 pub(crate) mod bandwidth;
+mod check_times;
 mod handshake_stats;
 mod map;
 pub(crate) mod owner;
@@ -27,6 +28,7 @@ pub use nova_model::Endpoint as EndpointSpec;
 use nova_proto::phase::{Phase, PhaseReason};
 use tokio::sync::{Semaphore, watch};
 
+pub use self::check_times::CheckTimes;
 pub use self::handshake_stats::{HandshakeKind, HandshakeStats, InFlightHandshake};
 use self::probe_queue::ProbeQueue;
 use crate::limits::arrival::AcceptLimiter;
@@ -93,6 +95,7 @@ pub struct Endpoint {
     /// Memory held by the endpoint's connections, by source.
     pub memory: Arc<EndpointMemory>,
     pub handshake_stats: HandshakeStats,
+    pub(crate) check_times: CheckTimes,
     pub dns_cache: Arc<DnsCache>,
     /// Circuit breakers for the destinations that the endpoint dials.
     pub circuit_breakers: CircuitBreakers,
@@ -160,6 +163,7 @@ impl Endpoint {
             from_guest: TokenBucket::default(),
             memory: EndpointMemory::new(budget.memory()),
             handshake_stats: HandshakeStats::default(),
+            check_times: CheckTimes::default(),
             dns_cache: Arc::default(),
             circuit_breakers: CircuitBreakers::default(),
             buffered_bodies: Arc::new(Semaphore::new(MAX_BUFFERED_BODIES)),

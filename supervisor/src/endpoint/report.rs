@@ -57,6 +57,11 @@ impl Component for EndpointTable {
                 metrics.gauge("nova_svid_ttl_seconds", "Seconds until the SVID expires.", &labels, ttl);
             }
 
+            if let Some(duration) = endpoint.check_times.slowest() {
+                let help = "Time until the app accepted the connection of the slowest recent health check.";
+                metrics.duration("nova_health_check_duration_seconds", help, &labels, duration);
+            }
+
             endpoint.handshake_stats.collect_metrics(metrics, labels);
             endpoint.circuit_breakers.collect_metrics(metrics, &labels);
             let status = endpoint.status.load_full();

@@ -32,7 +32,7 @@ impl Collector for MetricsSnapshot {
             let (name, metric_type) = match samples.first().map(|sample| &sample.value) {
                 // The encoder appends the suffix itself.
                 Some(Value::Counter(_)) => (name.trim_end_matches("_total"), MetricType::Counter),
-                Some(Value::Gauge(_)) => (name.as_str(), MetricType::Gauge),
+                Some(Value::Gauge(_) | Value::Seconds(_)) => (name.as_str(), MetricType::Gauge),
                 Some(Value::Histogram { .. }) => (name.as_str(), MetricType::Histogram),
                 None => continue,
             };
@@ -43,6 +43,7 @@ impl Collector for MetricsSnapshot {
                 match value {
                     Value::Counter(value) => series.encode_counter::<NoLabelSet, _, u64>(value, None)?,
                     Value::Gauge(value) => series.encode_gauge(value)?,
+                    Value::Seconds(value) => series.encode_gauge(value)?,
                     Value::Histogram { sum, count, buckets } => {
                         series.encode_histogram::<NoLabelSet>(*sum, *count, buckets, None)?;
                     }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +32,13 @@ pub(super) struct Sample {
 pub(super) enum Value {
     Counter(u64),
     Gauge(u64),
-    Histogram { sum: f64, count: u64, buckets: Vec<(f64, u64)> },
+    /// A gauge with a fraction.
+    Seconds(f64),
+    Histogram {
+        sum: f64,
+        count: u64,
+        buckets: Vec<(f64, u64)>,
+    },
 }
 
 impl MetricsSnapshot {
@@ -43,6 +50,11 @@ impl MetricsSnapshot {
     /// Adds a gauge sample.
     pub fn gauge(&mut self, name: &str, help: &str, labels: Labels<'_>, value: u64) {
         self.add(name, help, labels, Value::Gauge(value));
+    }
+
+    /// Adds a gauge sample for a duration. `name` must end in `_seconds`.
+    pub fn duration(&mut self, name: &str, help: &str, labels: Labels<'_>, value: Duration) {
+        self.add(name, help, labels, Value::Seconds(value.as_secs_f64()));
     }
 
     /// Adds a histogram. `name` must end in `_seconds`.

@@ -45,6 +45,7 @@ impl<'a> RepeatKey<'a> {
             repeated: _,
             served: _,
             follows_open: _,
+            sent_after_us: _,
             // A record that has one also has a detail.
             certificate: _,
             kind,

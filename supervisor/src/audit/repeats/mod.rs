@@ -64,6 +64,7 @@ struct Totals {
     query_bytes: usize,
     bytes_in: u64,
     bytes_out: u64,
+    sent_after_us: u64,
     duration_us: u64,
 }
 
@@ -218,7 +219,7 @@ impl RecentRecord {
 
     /// A summary has all the common fields, so that it stays meaningful after retention has deleted the full record.
     fn take_summary(&mut self) -> Option<AuditEvent> {
-        let Totals { count, header_bytes, query_bytes, bytes_in, bytes_out, duration_us } =
+        let Totals { count, header_bytes, query_bytes, bytes_in, bytes_out, sent_after_us, duration_us } =
             std::mem::take(&mut self.totals);
         if count == 0 {
             return None;
@@ -236,6 +237,7 @@ impl RecentRecord {
             query_bytes,
             bytes_in,
             bytes_out,
+            sent_after_us: full.sent_after_us.and(Some(sent_after_us)),
             duration_us,
             count: Some(count),
             repeated: Some(Box::new(RepeatedRecord { kind: full.kind, decision_id: full.decision_id })),
@@ -251,6 +253,7 @@ impl Totals {
         self.query_bytes += event.query_bytes;
         self.bytes_in += event.bytes_in;
         self.bytes_out += event.bytes_out;
+        self.sent_after_us += event.sent_after_us.unwrap_or(0);
         self.duration_us += event.duration_us;
     }
 }

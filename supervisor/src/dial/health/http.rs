@@ -4,7 +4,7 @@ use nova_audit::Reason;
 use nova_daemon::guest::GuestStream;
 use tokio::io::AsyncReadExt;
 
-use super::check_failed;
+use super::{check_failed, close};
 use crate::net::stream::write_and_flush;
 
 /// Length of `HTTP/1.1 200`.
@@ -21,7 +21,10 @@ pub(super) async fn check(mut stream: GuestStream, host: &str, path: &str) -> Re
     while response.len() < MAX_RESPONSE_LEN {
         let eof = stream.read_buf(&mut response).await.map_err(check_failed)? == 0;
         match parse_status(&response, eof) {
-            ParsedStatus::Final(200..=299) => return Ok(()),
+            ParsedStatus::Final(200..=299) => {
+                close(stream).await;
+                return Ok(());
+            }
             ParsedStatus::Incomplete if !eof => {}
             ParsedStatus::Final(_) | ParsedStatus::Incomplete | ParsedStatus::Invalid => break,
         }

@@ -222,6 +222,7 @@ async fn send_with_retries<R: OutboundRequest>(
         }
 
         pending.start_attempt(&upstream);
+        exchange.record().mark_sending();
         upstream.set_call_id(request.headers_mut(), exchange.record().decision_id());
 
         let timeout = ResponseTimeout {

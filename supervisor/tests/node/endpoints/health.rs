@@ -10,6 +10,7 @@ use nova_audit::Reason;
 use nova_model::{Backend, HealthCheck, Mode, Port, PortTarget, PortTls, Protocol};
 use nova_proto::ids::PortName;
 use nova_supervisor::dial;
+use nova_supervisor::endpoint::CheckTimes;
 use nova_supervisor::endpoint::EndpointSpec;
 use nova_supervisor::net::guest::AppConnector;
 use nova_testkit::http::h2::{END_HEADERS, Event, H2Conn, HEADERS};
@@ -72,7 +73,8 @@ impl Fixture {
     }
 
     fn check_within(&self, timeout: Duration) -> Result<(), Reason> {
-        let check = dial::check_health(&self.connector, &self.spec, &self.spec.workload.ports[0]);
+        let times = CheckTimes::default();
+        let check = dial::check_health(&self.connector, &self.spec, &self.spec.workload.ports[0], &times);
         let result = self.runtime.block_on(async { tokio::time::timeout(timeout, check).await });
         result.map_err(|_| Reason::UpstreamTimeout)?.map_err(|failure| failure.reason)
     }
@@ -282,6 +284,17 @@ fn serve_response(fixture: &Fixture, response: impl Into<Vec<u8>>, then: fn(Gues
 /// Keeps the connection open until the peer closes it.
 fn hold_open(mut link: GuestStream) {
     link.wait_closed();
+}
+
+#[test]
+fn connect_check_closes_without_reset() {
+    let mut fixture = Fixture::new(false);
+    fixture.spec.workload.ports[0].health = HealthCheck::Connect;
+    let (ends, end) = std::sync::mpsc::channel();
+    fixture.guest.serve(move |mut link, _| ends.send(link.read(&mut [0]).map_err(|error| error.kind())).unwrap());
+
+    assert_eq!(fixture.check(), Ok(()));
+    assert_eq!(end.recv_timeout(TIMEOUT), Ok(Ok(0)));
 }
 
 #[test]

@@ -2,15 +2,15 @@
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use nova_testkit::metrics::{assert_documented, get, get_from, value, wait_for};
 use nova_testkit::node::pair::SecondSupervisor;
 use nova_testkit::{
-    HTTPS_PORT, Node, NodeOptions, POD_X, RAW_PORT, RULES, Upstream, dial, free_port, issue_cert, read_response,
-    wait_until,
+    HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, RAW_PORT, RULES, Upstream, dial, free_port, issue_cert, read_request,
+    read_response, wait_until,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::intercept::support as intercept;
 
@@ -224,4 +224,36 @@ fn limits_clients() {
         stream.set_nonblocking(true).unwrap();
         stream.read(&mut [0]).is_ok()
     }));
+}
+
+/// The app takes its time after the request was sent, and the link takes its time before.
+#[test]
+fn tells_slow_app_from_slow_link() {
+    const DELAY: Duration = Duration::from_millis(300);
+    let (node, address) = start(NodeOptions::default());
+    let micros = |record: &Value, field: &str| Duration::from_micros(record[field].as_u64().unwrap());
+    let call = |path: &str| {
+        assert_eq!(node.connect_https().round_trip(ORDER.replace("/v1/orders/42", path)).status, 200);
+        node.expect_record(&[("path", path)])
+    };
+    let respond_after = |delay: Duration| {
+        node.guest(POD_A).serve(move |mut link, _| {
+            if read_request(&mut link).is_ok() {
+                std::thread::sleep(delay);
+                link.write_all(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n").unwrap();
+            }
+        });
+    };
+
+    respond_after(DELAY);
+    let record = call("/v1/orders/slow-app");
+    assert!(micros(&record, "duration_us") - micros(&record, "sent_after_us") >= DELAY, "{record}");
+
+    respond_after(Duration::ZERO);
+    node.guest(POD_A).delay_links(DELAY);
+    let record = call("/v1/orders/slow-link");
+    assert!(micros(&record, "sent_after_us") >= DELAY, "{record}");
+
+    let check = r#"nova_health_check_duration_seconds{workload="service-a",tenant="t",pod="pod-a"}"#;
+    wait_until("a health check is slow", || value(&address, check).is_some_and(|time| time >= DELAY.as_secs_f64()));
 }

@@ -51,6 +51,7 @@ pub struct FakeGuest {
     /// While set, the muxer accepts connections but never responds.
     pub stalled: Arc<AtomicBool>,
     blocked_pids: Shared<Vec<u32>>,
+    link_delay: Shared<Duration>,
 }
 
 impl FakeGuest {
@@ -68,6 +69,8 @@ impl FakeGuest {
 
         let blocked_pids = Shared::<Vec<u32>>::default();
         let blocked = Arc::clone(&blocked_pids);
+        let link_delay = Shared::<Duration>::default();
+        let shared_delay = Arc::clone(&link_delay);
         std::thread::spawn(move || {
             let mut held = Vec::new();
             for stream in listener.incoming().flatten() {
@@ -86,7 +89,9 @@ impl FakeGuest {
                 held.clear();
                 let app = Arc::clone(&shared_app);
                 let handler = Arc::clone(&shared_handler);
+                let delay = *shared_delay.lock().unwrap();
                 std::thread::spawn(move || {
+                    std::thread::sleep(delay);
                     if let Ok(Some(link)) = accept_link(stream) {
                         let handler = Arc::clone(&handler.lock().unwrap());
                         handler(link, &app);
@@ -95,7 +100,12 @@ impl FakeGuest {
             }
         });
 
-        Self { socket, framed, app, handler, stalled, blocked_pids }
+        Self { socket, framed, app, handler, stalled, blocked_pids, link_delay }
+    }
+
+    /// Makes the muxer wait before it responds to each new connection.
+    pub fn delay_links(&self, delay: Duration) {
+        *self.link_delay.lock().unwrap() = delay;
     }
 
     /// Makes the muxer close new connections from exactly these processes. Open connections are unaffected.
