@@ -429,3 +429,108 @@ tests:
             exp_annotations:
               summary: nova-supervisor on n2 has the warning vault_unavailable.
               runbook_url: docs/operations/runbook.md#novawarning
+
+  - interval: 1m
+    input_series:
+      - {series: 'nova_controller_bundle_serial{job="c",bundle="n1"}', values: 100x4 200x20}
+      - {series: 'nova_bundle_serial{node="host-1",bundle="n1",instance="a"}', values: 100x25}
+      - {series: 'nova_bundle_serial{node="host-1",bundle="n1",instance="b"}', values: 100x4 200x20}
+      - {series: 'nova_controller_bundle_serial{job="c",bundle="n2"}', values: 100x25}
+      - {series: 'nova_bundle_serial{node="host-2",bundle="n2"}', values: 100x25}
+      - {series: 'nova_controller_bundle_serial{job="c",bundle="n2/shop/db"}', values: 150x4 200x20}
+      - {series: 'nova_bundle_serial{node="host-2",bundle="n2/shop/db"}', values: 150x25}
+      - {series: 'nova_controller_bundle_serial{job="c",bundle="busy"}', values: 101+1x25}
+      - {series: 'nova_bundle_serial{node="busy",bundle="busy"}', values: 100+1x25}
+      - {series: 'nova_controller_bundle_serial{job="c",bundle="no-policy"}', values: 100x25}
+      - {series: 'nova_bundle_serial{node="no-policy",bundle="no-policy"}', values: 0x25}
+    alert_rule_test:
+      - {alertname: NovaBundleBehind, eval_time: 8m}
+      - alertname: NovaBundleBehind
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: critical, node: host-1, bundle: n1}
+            exp_annotations:
+              summary: host-1 has not activated the latest version of the bundle n1.
+              runbook_url: docs/operations/runbook.md#novabundlebehind
+          - exp_labels: {severity: critical, node: host-2, bundle: n2/shop/db}
+            exp_annotations:
+              summary: host-2 has not activated the latest version of the bundle n2/shop/db.
+              runbook_url: docs/operations/runbook.md#novabundlebehind
+
+  - interval: 1m
+    input_series:
+      - {series: 'nova_controller_invalid_policies{job="invalid"}', values: 1x10}
+      - {series: 'nova_controller_degraded_policies{job="invalid"}', values: 0x10}
+      - {series: 'nova_controller_rejected_pods{job="invalid"}', values: 0x10}
+      - {series: 'nova_controller_invalid_policies{job="degraded"}', values: 0x10}
+      - {series: 'nova_controller_degraded_policies{job="degraded"}', values: 1x10}
+      - {series: 'nova_controller_rejected_pods{job="degraded"}', values: 0x10}
+      - {series: 'nova_controller_invalid_policies{job="pod"}', values: 0x10}
+      - {series: 'nova_controller_degraded_policies{job="pod"}', values: 0x10}
+      - {series: 'nova_controller_rejected_pods{job="pod"}', values: 1x10}
+      - {series: 'nova_controller_invalid_policies{job="healthy"}', values: 0x10}
+      - {series: 'nova_controller_degraded_policies{job="healthy"}', values: 0x10}
+      - {series: 'nova_controller_rejected_pods{job="healthy"}', values: 0x10}
+    alert_rule_test:
+      - alertname: NovaControllerInputRejected
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: invalid}
+            exp_annotations:
+              summary: invalid has input that is invalid or exceeds a limit, and does not apply it.
+              runbook_url: docs/operations/runbook.md#novacontrollerinputrejected
+          - exp_labels: {severity: warning, job: degraded}
+            exp_annotations:
+              summary: degraded has input that is invalid or exceeds a limit, and does not apply it.
+              runbook_url: docs/operations/runbook.md#novacontrollerinputrejected
+          - exp_labels: {severity: warning, job: pod}
+            exp_annotations:
+              summary: pod has input that is invalid or exceeds a limit, and does not apply it.
+              runbook_url: docs/operations/runbook.md#novacontrollerinputrejected
+
+  - interval: 1m
+    input_series:
+      - {series: 'nova_controller_held_objects{job="platform"}', values: 1x60}
+      - {series: 'nova_controller_held_policies{job="cluster"}', values: 1x60}
+      - {series: 'nova_controller_held_objects{job="approved"}', values: 1x30 0x30}
+    alert_rule_test:
+      - {alertname: NovaChangeHeld, eval_time: 59m}
+      - alertname: NovaChangeHeld
+        eval_time: 60m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: platform}
+            exp_annotations:
+              summary: platform has a change that waits for approval.
+              runbook_url: docs/operations/runbook.md#novachangeheld
+          - exp_labels: {severity: warning, job: cluster}
+            exp_annotations:
+              summary: cluster has a change that waits for approval.
+              runbook_url: docs/operations/runbook.md#novachangeheld
+
+  - interval: 1m
+    input_series:
+      - {series: 'nova_controller_rules_with_warnings{job="renamed"}', values: 1x30}
+      - {series: 'nova_controller_rules_with_warnings{job="rollout"}', values: 1x10 0x20}
+    alert_rule_test:
+      - {alertname: NovaRuleMismatch, eval_time: 29m}
+      - alertname: NovaRuleMismatch
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: renamed}
+            exp_annotations:
+              summary: renamed has rules that do not fit the workload table.
+              runbook_url: docs/operations/runbook.md#novarulemismatch
+
+  - interval: 1m
+    input_series:
+      - {series: 'nova_endpoints_rejected{node="n1"}', values: 0x15}
+      - {series: 'nova_sockets_refused{node="n1",reason="runtime_mismatch"}', values: 1x15}
+      - {series: 'nova_sockets_refused{node="healthy",reason="runtime_mismatch"}', values: 0x15}
+    alert_rule_test:
+      - alertname: NovaEndpointRejected
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, node: n1}
+            exp_annotations:
+              summary: A supervisor on n1 has rejected an endpoint.
+              runbook_url: docs/operations/runbook.md#novaendpointrejected

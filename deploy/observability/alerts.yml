@@ -153,6 +153,17 @@ groups:
           summary: "{{ $labels.node }} cannot load its latest bundle."
           runbook_url: docs/operations/runbook.md#novabundlerejected
 
+      # A node may lag behind a controller that publishes often, so it is compared with the oldest recent serial.
+      - alert: NovaBundleBehind
+        expr: |
+          min by (node, bundle) (nova_bundle_serial > 0)
+          < on (bundle) group_left () max by (bundle) (min_over_time(nova_controller_bundle_serial[2m]))
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }} has not activated the latest version of the bundle {{ $labels.bundle }}."
+          runbook_url: docs/operations/runbook.md#novabundlebehind
+
       # SVIDs are renewed at half of their lifetime. This fires at a quarter, or with 2 hours left if that is less.
       - alert: NovaSvidExpiring
         expr: count by (node) (nova_svid_ttl_seconds <= max_over_time(nova_svid_ttl_seconds[6h]) / 4)
@@ -192,12 +203,30 @@ groups:
         expr: |
           max by (job) (
             nova_controller_input_errors + nova_controller_invalid_objects + nova_controller_rules_over_limit
+            or nova_controller_invalid_policies + nova_controller_degraded_policies + nova_controller_rejected_pods
           ) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.job }} has input that is invalid or exceeds a limit, and does not apply it."
           runbook_url: docs/operations/runbook.md#novacontrollerinputrejected
+
+      - alert: NovaChangeHeld
+        expr: max by (job) (nova_controller_held_objects or nova_controller_held_policies) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has a change that waits for approval."
+          runbook_url: docs/operations/runbook.md#novachangeheld
+
+      # Rules and workloads are rarely deployed in the same minute.
+      - alert: NovaRuleMismatch
+        expr: max by (job) (nova_controller_rules_with_warnings) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.job }} has rules that do not fit the workload table."
+          runbook_url: docs/operations/runbook.md#novarulemismatch
 
   - name: nova-workloads
     rules:
@@ -223,7 +252,7 @@ groups:
           runbook_url: docs/operations/runbook.md#novaendpointunhealthy
 
       - alert: NovaEndpointRejected
-        expr: max by (node) (nova_endpoints_rejected) > 0
+        expr: max by (node) (nova_endpoints_rejected or nova_sockets_refused) > 0
         for: 15m
         labels: {severity: warning}
         annotations:

@@ -332,5 +332,9 @@ impl Component for Reporter {
         if let Some(expires) = bundles.values().map(|bundle| bundle.expires).min() {
             gauge("earliest_expiry_timestamp_seconds", "First expiry of any bundle.", expires);
         }
+
+        for (id, bundle) in bundles {
+            snapshot.gauge(&name("bundle_serial"), "Serial of the published bundle.", &[("bundle", id)], bundle.serial);
+        }
     }
 }

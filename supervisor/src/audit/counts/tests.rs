@@ -73,11 +73,12 @@ fn removing_rule_changes_no_other_series() {
     let counters = TrafficCounters::default();
     counters.count(&request("kept"));
     counters.count(&request("removed"));
+    counters.count(&AuditEvent { kind: RecordKind::Close, ..request("kept") });
     counters.count(&AuditEvent { kind: RecordKind::Close, ..request("removed") });
 
     let before = scrape(&counters, &["kept", "removed"]);
     let (removed, others): (Vec<_>, Vec<_>) = before.lines().partition(|line| line.contains("removed"));
-    assert_eq!(removed.len(), 1);
+    assert_eq!(removed.len(), 2);
 
     let after = scrape(&counters, &["kept"]);
     assert_eq!(Vec::from_iter(after.lines()), others);

@@ -19,7 +19,6 @@ type LabelGroups<'a> = &'a [&'a [(&'a str, &'a str)]];
 #[derive(Default)]
 pub(super) struct WorkloadTotals {
     connections: HashMap<DecisionLabels, u64>,
-    streams: HashMap<DecisionLabels, u64>,
     ingress: PayloadBytes,
     egress: PayloadBytes,
     summarized: u64,
@@ -38,6 +37,7 @@ struct RuleTotals {
     /// Each of these has added at most three series.
     outcomes: HashSet<CallLabels>,
     requests: HashMap<CallLabels, u64>,
+    streams: HashMap<DecisionLabels, u64>,
     denials: HashMap<DecisionLabels, u64>,
     latency: HashMap<(Direction, StatusLabels), Histogram>,
 }
@@ -56,7 +56,7 @@ impl WorkloadTotals {
 
         match labels.kind {
             RecordKind::Connection => *self.connections.entry(decision).or_default() += counts.calls,
-            RecordKind::Close => *self.streams.entry(decision).or_default() += counts.calls,
+            RecordKind::Close => *rule_totals.streams.entry(decision).or_default() += counts.calls,
             RecordKind::Request => rule_totals.add_requests(labels, counts),
             // A WebSocket handshake. Its `close` record has the bytes, and repeats the verdict.
             RecordKind::Open => {
@@ -106,10 +106,6 @@ impl WorkloadTotals {
             series.counter("nova_connections_total", "Completed connections.", &[&decision.pairs()], *count);
         }
 
-        for (decision, count) in &self.streams {
-            series.counter("nova_streams_total", "Completed byte streams and UDP flows.", &[&decision.pairs()], *count);
-        }
-
         for (rule, totals) in &self.rules {
             totals.measure(&mut series, rule);
         }
@@ -148,6 +144,11 @@ impl RuleTotals {
         for (CallLabels { decision, status, result, .. }, count) in &self.requests {
             let result = [("result", result.map_or("", RequestResult::as_str))];
             series.counter("nova_requests_total", help, &[&decision.pairs(), &rule, &status.pairs(), &result], *count);
+        }
+
+        let help = "Completed byte streams and UDP flows.";
+        for (decision, count) in &self.streams {
+            series.counter("nova_streams_total", help, &[&decision.pairs(), &rule], *count);
         }
 
         let help = "Denials, including those of rules in audit mode.";

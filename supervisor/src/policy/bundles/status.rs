@@ -16,6 +16,8 @@ const MAX_EXPIRY_WARNING: Duration = Duration::from_secs(7 * 24 * 3600);
 pub(super) struct ActiveBundle {
     pub(super) serial: u64,
     pub(super) revision: String,
+    /// The workload that it is restricted to, as `tenant/name`.
+    pub(super) only: Option<String>,
     pub(super) engine: &'static str,
     pub(super) sha256: String,
     pub(super) expires: Option<SystemTime>,
@@ -70,14 +72,20 @@ impl FeedState {
 
     /// Reports 0 instead of omitting the gauges when no bundle is active, so that an alert on the expiry time keeps
     /// firing once traffic has stopped.
-    pub(super) fn collect_metrics(&self, metrics: &mut MetricsSnapshot) {
+    pub(super) fn collect_metrics(&self, metrics: &mut MetricsSnapshot, node: &str) {
         let (serial, expiry, grace_end) = self.active.as_ref().map_or((0, 0, 0), |active| {
             let since_epoch = active.expires.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
             let expiry = since_epoch.unwrap_or(Duration::MAX).as_secs();
             (active.serial, expiry, expiry.saturating_add(active.grace.as_secs()))
         });
 
-        metrics.gauge("nova_bundle_serial", "Serial of the active bundle.", &[], serial);
+        // The controllers label their published serials in the same way.
+        let bundle = match self.active.as_ref().and_then(|active| active.only.as_ref()) {
+            Some(workload) => format!("{node}/{workload}"),
+            None => node.to_owned(),
+        };
+        metrics.gauge("nova_bundle_serial", "Serial of the active bundle.", &[("bundle", &bundle)], serial);
+
         let help = "Unix time at which the active bundle expires.";
         metrics.gauge("nova_bundle_expiry_timestamp_seconds", help, &[], expiry);
         let help = "Unix time at which the active bundle's grace period ends and all new calls are denied.";

@@ -16,7 +16,7 @@ use super::rejection::BundleLoadError;
 pub(super) struct Verifier {
     pub(super) keys: PathBuf,
     key_id: Option<String>,
-    scope: String,
+    pub(super) scope: String,
     pub(super) trust_domain: String,
     /// The workload that this instance is dedicated to, if any.
     pub(super) dedicated: Option<WorkloadRef>,

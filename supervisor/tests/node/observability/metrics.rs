@@ -63,7 +63,7 @@ fn exports_documented_metrics() {
             r#"nova_tls_handshakes_in_flight{workload="service-a",tenant="t",pod="pod-a",kind="ingress"} 0"#,
             r#"nova_tls_handshake_failures_total{workload="service-a",tenant="t",pod="pod-a",kind="ingress",reason="no_client_cert"} 1"#,
             r#"nova_connections_total{workload="service-a",tenant="t",direction="ingress",verdict="deny",reason="no_grant"} 50"#,
-            r#"nova_streams_total{workload="service-a",tenant="t",direction="ingress",verdict="allow",reason="rule"} 1"#,
+            r#"nova_streams_total{workload="service-a",tenant="t",direction="ingress",verdict="allow",reason="rule",rule="outside-to-a-raw"} 1"#,
             r#"nova_requests_total{workload="service-a",tenant="t",direction="ingress",verdict="allow",reason="rule",rule="x-to-a",status="2xx",grpc_status="",result="success"} 3"#,
             r#"nova_denials_total{workload="service-a",tenant="t",direction="ingress",verdict="deny",reason="l7_mismatch",rule=""} 1"#,
             r#"nova_denials_total{workload="service-a",tenant="t",direction="ingress",verdict="would_deny",reason="would_deny",rule="partner-to-a"} 1"#,
@@ -72,7 +72,7 @@ fn exports_documented_metrics() {
             r#"nova_upstream_ejections_total{workload="x",tenant="t",pod="pod-x",reason="upstream_refused"} 1"#,
             r#"nova_bundle_rejections_total{reason="bad_archive"} 1"#,
             "nova_bundle_last_load_failed 1",
-            "nova_bundle_serial 1",
+            r#"nova_bundle_serial{bundle="node-1"} 1"#,
         ],
     );
     assert!(value(&address, "nova_decision_duration_seconds_count").unwrap() >= 55.0);

@@ -39,6 +39,49 @@ fn every_alert_has_runbook_entry_and_test() {
 }
 
 #[test]
+fn every_fault_gauge_has_tested_alert() {
+    /// Gauges that measure, or that show a deliberate setting.
+    const NO_FAULT: [&str; 16] = [
+        "nova_audit_mode_tenants",
+        "nova_bundles_resident",
+        "nova_connection_memory_bytes",
+        "nova_controller_audit_namespaces",
+        "nova_controller_bundles",
+        "nova_controller_earliest_expiry_timestamp_seconds",
+        "nova_controller_last_success_timestamp_seconds",
+        "nova_controller_leader",
+        "nova_controller_pods",
+        "nova_health_check_duration_seconds",
+        "nova_open_connections",
+        "nova_syscall_guests",
+        "nova_syscall_profiles",
+        "nova_tasks",
+        "nova_tls_handshakes_in_flight",
+        "nova_trust_roots_age_seconds",
+    ];
+
+    let reference = std::fs::read_to_string(workspace_root().join("docs/reference/metrics.md")).unwrap();
+    let gauges = reference.lines().filter_map(|row| Some(row.strip_prefix("| `")?.split_once("` | gauge |")?.0));
+    let faults: Vec<_> = gauges.filter(|gauge| !NO_FAULT.contains(gauge)).collect();
+    assert!(faults.len() > 20, "{faults:?}");
+
+    for file in ["alerts.yml", "alerts.test.yml"] {
+        let text = read(file);
+        let names: BTreeSet<_> = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').collect();
+        let missing: Vec<_> = faults.iter().filter(|gauge| !names.contains(**gauge)).collect();
+        assert!(missing.is_empty(), "{file} lacks {missing:?}");
+    }
+}
+
+#[test]
+fn panel_ids_are_unique() {
+    let dashboard: Value = serde_json::from_str(&read("dashboard.json")).unwrap();
+    let panels = list(&dashboard["panels"]);
+    let ids: BTreeSet<_> = panels.iter().map(|panel| panel["id"].as_u64().unwrap()).collect();
+    assert_eq!(ids.len(), panels.len());
+}
+
+#[test]
 #[ignore = "needs interop tools (promtool)"]
 fn alert_rules_pass_promtool() {
     for args in [["check", "config", "prometheus.yml"], ["test", "rules", "alerts.test.yml"]] {
@@ -55,8 +98,8 @@ fn queries_have_data_and_alerts_fire() {
     stack.node.guest(POD_A).serve(success_rate::serve_by_path);
     send_allowed_traffic(&stack.node);
     wait_until("all targets are scraped", || !stack.query("count(sum_over_time(up[1m]) >= 2) == 5").is_empty());
-    // The Kubernetes controller has no API server.
-    wait_for_alerts(&stack, &["NovaControllerNotSynced"], |firing, expected| firing == expected);
+    // The Kubernetes controller has no API server, and the node does not read the other controller's bundles.
+    wait_for_alerts(&stack, &["NovaControllerNotSynced", "NovaBundleBehind"], |firing, expected| firing == expected);
 
     stack.node.write_bundle(b"not a bundle");
     let no_guest = json!({"hybrid": {"file": "missing.sock"}});
@@ -126,7 +169,9 @@ fn check_rules(stack: &Stack) {
         // `lastError` is set, for example, if a join has duplicate series.
         assert!(rule["health"] == "ok" && !selectors(query).is_empty(), "{rule}");
         for selector in selectors(query) {
-            require_data(stack, selector, grouping_labels(query));
+            // A controller belongs to no node.
+            let is_expected = |label: &&str| *label != "node" || !selector.starts_with("nova_controller_");
+            require_data(stack, selector, grouping_labels(query).filter(is_expected));
         }
     }
 }

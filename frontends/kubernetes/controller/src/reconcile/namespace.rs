@@ -59,6 +59,7 @@ pub(super) struct Counts {
     pub(super) rejected_pods: u64,
     pub(super) held_policies: u64,
     pub(super) invalid_policies: u64,
+    pub(super) degraded_policies: u64,
     pub(super) is_in_audit_mode: bool,
 }
 
@@ -368,6 +369,7 @@ impl NamespaceState {
             writes.extend(write);
             self.counts.held_policies += u64::from(state == "Held");
             self.counts.invalid_policies += u64::from(state == "Invalid");
+            self.counts.degraded_policies += u64::from(state == "Degraded");
         }
         writes
     }

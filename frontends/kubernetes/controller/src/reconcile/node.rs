@@ -81,9 +81,12 @@ impl NodeState {
     pub(super) fn plan(&mut self, name: &str, shares: &Shares, context: &Context, now_ms: u64) -> Vec<Write> {
         let Some(node) = by_name(&context.cluster.nodes, name) else {
             *self = Self::default();
+            context.metrics.set_published(name, None);
             return Vec::new();
         };
         let live = by_name(&context.cluster.node_configs, name);
+        context.metrics.set_published(name, live.map(|live| &live.spec));
+
         let planner = NodePlanner { name, shares, context, live, signer: BundleSigner::new(context, name, now_ms) };
 
         let published = live.and_then(|live| SignedBundle::shared(&live.spec));

@@ -321,6 +321,7 @@ impl Reconciler {
         metrics.rejected_pods.store(total(|counts| counts.rejected_pods), Ordering::Relaxed);
         metrics.held_policies.store(total(|counts| counts.held_policies), Ordering::Relaxed);
         metrics.invalid_policies.store(total(|counts| counts.invalid_policies), Ordering::Relaxed);
+        metrics.degraded_policies.store(total(|counts| counts.degraded_policies), Ordering::Relaxed);
         metrics.audit_namespaces.store(total(|counts| counts.is_in_audit_mode.into()), Ordering::Relaxed);
     }
 

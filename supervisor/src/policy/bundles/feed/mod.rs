@@ -299,6 +299,7 @@ impl BundleFeed {
         let live = ActiveBundle {
             serial,
             revision,
+            only: policy.data().only.clone(),
             engine,
             sha256: policy.sha256().to_owned(),
             expires: UNIX_EPOCH.checked_add(Duration::from_secs(policy.expires_at())),
@@ -388,7 +389,7 @@ impl Component for BundleFeed {
     }
 
     fn collect_metrics(&self, metrics: &mut MetricsSnapshot) {
-        lock(&self.state).collect_metrics(metrics);
+        lock(&self.state).collect_metrics(metrics, &self.verifier.scope);
         let help = "Bundles in memory. More than one only briefly after an activation.";
         metrics.gauge("nova_bundles_resident", help, &[], self.resident_count() as u64);
     }

@@ -323,6 +323,23 @@ fn dedicated_bundle_has_one_workload() {
 }
 
 #[test]
+fn exports_published_serials() {
+    let mut world = shop();
+    world.pod("api", json!({"metadata": {"annotations": {"nova.io/isolation": "dedicated"}}}));
+    world.reconcile();
+
+    let mut snapshot = nova_daemon::metrics::MetricsSnapshot::default();
+    nova_daemon::component::Component::collect_metrics(&*world.metrics, &mut snapshot);
+    let samples = json!(snapshot)["nova_controller_bundle_serial"]["samples"].clone();
+
+    let spec = world.spec();
+    for (bundle, record) in [("n1", &spec.signing), ("n1/shop/api", &spec.dedicated_signing["shop/api"])] {
+        let sample = json!({"labels": [["bundle", bundle]], "value": {"gauge": record.serial}});
+        assert!(samples.as_array().unwrap().contains(&sample), "{samples}");
+    }
+}
+
+#[test]
 fn oversized_namespace_cannot_block_revocations() {
     let mut world = shop();
     let ports: Vec<_> = (1..=256).map(|number| json!({"containerPort": number})).collect();
