@@ -1,6 +1,7 @@
 //! Converts policy decisions and explanations to admin responses.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use nova_audit::{DetailCode, NetworkRecord, Reason, Verdict};
 use nova_engine::decision::Decision;
@@ -12,7 +13,9 @@ use nova_proto::admin::supervisor::{DecisionView, ExplanationView, RuleView, Tes
 
 use super::AdminState;
 use crate::authz::{CredentialDenial, CredentialDenialReason, check_credential, dry_run};
+use crate::endpoint::EndpointSpec;
 use crate::endpoint::owner::AddressOwner;
+use crate::endpoint::port_mismatch::PortMismatch;
 
 pub(super) fn decision(policy: &Policy, decision: &Decision) -> DecisionView {
     let verdict = match (decision.allow, decision.would_deny) {
@@ -61,7 +64,25 @@ pub(super) fn effective_explanation(state: &AdminState, policy: &Policy, input: 
     let hint = denial.map_or(explained.hint, |denial| {
         format!("rule {} uses credential {}: {}", decision.rule, denial.name, remedy(denial.cause))
     });
+    let hint = port_hint(state, policy, input).unwrap_or(hint);
     apply_address_table(state, input, ExplanationView { decision, hint, ..explained })
+}
+
+/// Describes the mismatch if an inbound call is to an endpoint's port that the bundle does not list.
+fn port_hint(state: &AdminState, policy: &Policy, input: &Input) -> Option<String> {
+    callee_endpoints(state, policy, input).iter().find_map(|spec| {
+        let mismatches = PortMismatch::all(&spec.workload, policy.data());
+        let own = mismatches.iter().find(|mismatch| Some(mismatch.port.name.as_str()) == input.port())?;
+        Some(own.to_string())
+    })
+}
+
+/// Returns the endpoints of the workload that an inbound call is for.
+fn callee_endpoints(state: &AdminState, policy: &Policy, input: &Input) -> Vec<Arc<EndpointSpec>> {
+    let callee = input.port().and(policy.data().full_name(input.workload()));
+    let endpoints = state.endpoints.load();
+    let specs = endpoints.iter().map(|endpoint| endpoint.spec());
+    specs.filter(|spec| Some(spec.workload.key().to_string()) == callee).collect()
 }
 
 /// Corrects the explanation of a call without mTLS to or from a workload's address, which the policy does not know.

@@ -11,7 +11,7 @@ use nova_supervisor_config::{Config, IdentityConfig, Mode};
 use tokio::runtime::Handle;
 
 use super::monitors::{
-    AppSocketMonitor, AuditModeMonitor, CredentialMonitor, PodCaExpiryMonitor, SvidMonitor, TaskMonitor,
+    AppSocketMonitor, AuditModeMonitor, CredentialMonitor, PodCaExpiryMonitor, PortMonitor, SvidMonitor, TaskMonitor,
     TcpMigrationCheck,
 };
 use super::traffic_metrics::TrafficMetrics;
@@ -50,6 +50,7 @@ pub(super) fn all(
         endpoints: endpoints(),
         policy: Arc::clone(&shared.policy),
     }));
+    components.push(Arc::new(PortMonitor { endpoints: endpoints(), policy: Arc::clone(&shared.policy) }));
     components.push(endpoints());
     components
 }

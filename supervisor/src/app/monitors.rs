@@ -1,5 +1,5 @@
-//! Components that only report warnings and metrics: for SVIDs, CAs, credentials, app sockets, audit mode, tasks and
-//! kernel settings.
+//! Components that only report warnings and metrics: for SVIDs, CAs, credentials, ports, app sockets, audit mode,
+//! tasks and kernel settings.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,8 +16,9 @@ use tokio::runtime::RuntimeMetrics;
 
 use crate::control::delivery::is_mismatched;
 use crate::credentials::Credentials;
-use crate::endpoint::Endpoint;
+use crate::endpoint::port_mismatch::PortMismatch;
 use crate::endpoint::table::EndpointTable;
+use crate::endpoint::{Endpoint, EndpointStage};
 use crate::net::apps::AppSockets;
 use crate::net::listen::TCP_MIGRATE_REQ_PATH;
 use crate::policy::active::PolicyCell;
@@ -192,6 +193,33 @@ impl Component for AuditModeMonitor {
     fn collect_metrics(&self, snapshot: &mut MetricsSnapshot) {
         let help = "Tenants whose calls are allowed without a rule.";
         snapshot.gauge("nova_audit_mode_tenants", help, &[], self.tenants().len() as u64);
+    }
+}
+
+/// Warns about ports that the endpoints and the bundle name differently.
+pub(super) struct PortMonitor {
+    pub(super) endpoints: Arc<EndpointTable>,
+    pub(super) policy: Arc<PolicyCell>,
+}
+
+impl Component for PortMonitor {
+    fn name(&self) -> String {
+        "ports".to_owned()
+    }
+
+    fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
+        const MAX_LISTED: usize = 20;
+
+        let Some(policy) = self.policy.load() else { return Vec::new() };
+
+        // The workload table may no longer have a pod that drains.
+        let mut messages = BTreeSet::new();
+        for endpoint in self.endpoints.load().iter().filter(|endpoint| endpoint.stage() < EndpointStage::Draining) {
+            let spec = endpoint.spec();
+            messages.extend(PortMismatch::all(&spec.workload, policy.data()).iter().map(ToString::to_string));
+        }
+
+        messages.into_iter().take(MAX_LISTED).map(|message| Problem::new(ProblemCode::PortMismatch, message)).collect()
     }
 }
 

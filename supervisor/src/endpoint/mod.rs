@@ -8,6 +8,7 @@ mod handshake_stats;
 mod map;
 pub(crate) mod owner;
 pub mod port;
+pub(crate) mod port_mismatch;
 mod probe_queue;
 pub(crate) mod quota;
 pub(crate) mod rejections;

@@ -157,7 +157,8 @@ pub(crate) mod testing {
 
         let tenant = "t".to_owned();
         let spiffe_id = spec.workload.spiffe_id.clone();
-        let entry = WorkloadEntry { tenant, spiffe_id, groups: Vec::new(), ports: BTreeMap::new() };
+        let entry =
+            WorkloadEntry { tenant, spiffe_id, groups: Vec::new(), ports: BTreeMap::new(), mismatches: Vec::new() };
         let workloads = BTreeMap::from([(spec.workload.key().to_string(), entry)]);
         cell.activate(Some(policy(2, NodeData { workloads, ..NodeData::default() })));
         assert!(cell.serves(&endpoint), "external hosts are reachable without an SVID");

@@ -6,8 +6,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use nova_engine::data::{
     CalleePort, DnsSuffix, Egress, EgressCidr, EgressTarget, ExternalPeers, IcmpRange, InactiveTlsRule, IngressCidr,
-    IngressPods, IngressPort, NodeData, OTHER_PODS, Peers, PortEntry, PrefixEntry, RuleEntry, SCHEMA, SuffixEntry,
-    WorkloadEntry, pod_subject,
+    IngressPods, IngressPort, NodeData, OTHER_PODS, Peers, PortEntry, PrefixEntry, RuleEntry, RuleMismatch, SCHEMA,
+    SuffixEntry, WorkloadEntry, pod_subject,
 };
 use nova_engine::input::FilteredContent;
 use nova_model::host::Host;
@@ -23,10 +23,16 @@ use crate::rules::{Destination, HostPattern, PeerPattern, Rule, RuleSet, Source,
 /// The part of a [`Resolution`] that concerns one node.
 pub(super) struct Local<'a, 'n> {
     pub(super) node: &'n str,
-    /// The local replicas of each workload, and its groups.
-    pub(super) workloads: Vec<(Vec<&'a Replica>, Vec<usize>)>,
+    pub(super) workloads: Vec<LocalWorkload<'a>>,
     /// Each rule with the group of local workloads that is one of its sides.
     pub(super) rules: BTreeSet<(usize, usize)>,
+}
+
+/// A workload that runs on the node.
+pub(super) struct LocalWorkload<'a> {
+    pub(super) replicas: Vec<&'a Replica>,
+    pub(super) groups: Vec<usize>,
+    pub(super) mismatches: Vec<RuleMismatch>,
 }
 
 pub(super) fn node_data(
@@ -38,9 +44,9 @@ pub(super) fn node_data(
     local: Local<'_, '_>,
 ) -> NodeData {
     let mut data = base_node_data(definitions, &fleet.trust_domain, local.node);
-    for (replicas, own) in &local.workloads {
+    for LocalWorkload { replicas, groups: own, mismatches } in local.workloads {
         let selectors: Vec<_> = own.iter().map(|index| &groups[*index]).filter(|group| group.is_selector).collect();
-        add_workload(&mut data, replicas, &selectors, fleet.lists_every_pod);
+        add_workload(&mut data, &replicas, &selectors, mismatches, fleet.lists_every_pod);
     }
 
     let tenants: BTreeSet<_> = data.workloads.values().map(|entry| &entry.tenant).collect();
@@ -280,7 +286,13 @@ fn inactive_tls_rule(rule: &Rule) -> Option<InactiveTlsRule> {
 }
 
 /// Adds a workload with the `selectors` that match all of its local `replicas`, and its pods if their labels matter.
-fn add_workload(data: &mut NodeData, replicas: &[&Replica], selectors: &[&Group], lists_every_pod: bool) {
+fn add_workload(
+    data: &mut NodeData,
+    replicas: &[&Replica],
+    selectors: &[&Group],
+    mismatches: Vec<RuleMismatch>,
+    lists_every_pod: bool,
+) {
     let Some(Replica { workload, .. }) = replicas.first() else { return };
     let key = workload.key().to_string();
     let selects_all = |group: &Group| replicas.iter().all(|replica| group.selects(&replica.workload));
@@ -304,7 +316,8 @@ fn add_workload(data: &mut NodeData, replicas: &[&Replica], selectors: &[&Group]
     let ports: BTreeSet<_> = ports.map(|port| (port.name.to_string(), port.port, port.mode, port.protocol)).collect();
     let ports = ports.into_iter().map(|(name, port, mode, protocol)| (name, PortEntry { port, mode, protocol }));
 
-    let entry = WorkloadEntry { ports: ports.collect(), ..workload_entry(workload, selectors, selects_all) };
+    let entry =
+        WorkloadEntry { ports: ports.collect(), mismatches, ..workload_entry(workload, selectors, selects_all) };
     data.workloads.insert(key, entry);
 }
 
@@ -315,6 +328,7 @@ fn workload_entry(workload: &Workload, selectors: &[&Group], applies: impl Fn(&G
         spiffe_id: workload.spiffe_id.clone(),
         groups: groups.into_iter().collect(),
         ports: BTreeMap::new(),
+        mismatches: Vec::new(),
     }
 }
 

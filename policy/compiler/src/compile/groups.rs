@@ -36,6 +36,8 @@ pub(super) struct Mismatch {
     pub(super) code: Option<DiagnosticCode>,
     pub(super) message: String,
     pub(super) remedy: String,
+    /// The callee that it concerns, if it concerns one.
+    pub(super) callee: Option<WorkloadKey>,
 }
 
 /// Selects the ports to which a rule applies.
@@ -172,7 +174,13 @@ impl Group {
                 Selector::Name(_) => Some(DiagnosticCode::UnknownCaller),
                 Selector::Labels(_) => None,
             };
-            self.mismatches.push(Mismatch { code, message: format!("{side}: {message}"), remedy });
+            let callee = match selector {
+                Selector::Name(name) if self.port.is_some() => {
+                    Some(WorkloadKey { tenant: self.tenant.clone(), name: name.clone() })
+                }
+                _ => None,
+            };
+            self.mismatches.push(Mismatch { code, message: format!("{side}: {message}"), remedy, callee });
         }
 
         let Some(filter) = &self.port else { return self.members = found };
@@ -247,24 +255,30 @@ impl PortFilter {
     /// Returns a mismatch if the workload lacks the port, or if the rule is invalid for one replica's port.
     fn mismatch(&self, fleet: &Fleet, index: usize) -> Option<Mismatch> {
         let id = &fleet.workload(index).id;
+        let callee = || Some(fleet.workload(index).key());
         let name = self.name.as_str();
         if self.name == PortPattern::Any {
             let message = format!("to: port \"*\" matches no port of {id}");
             let remedy =
                 format!("declare a port that suits the rule, and keep such rules below {MAX_COPIES} ports in all");
-            return Some(Mismatch { code: None, message, remedy });
+            return Some(Mismatch { code: None, message, remedy, callee: callee() });
         }
 
         if let Some(number) = self.unlisted_number(fleet, index) {
             let message = format!("port {name} of {id} has the number {number}, which is not in port_numbers");
             let remedy = "add the number, or approve the held change that adds it".to_owned();
-            return Some(Mismatch { code: None, message, remedy });
+            return Some(Mismatch { code: None, message, remedy, callee: callee() });
         }
 
         if fleet.ports(index, name).next().is_some() {
             let cause = fleet.ports(index, name).find_map(|port| self.incompatibility(port))?;
             let message = format!("port {name} of {id} {}", cause.message);
-            return Some(Mismatch { code: Some(cause.code), message, remedy: cause.remedy.to_owned() });
+            return Some(Mismatch {
+                code: Some(cause.code),
+                message,
+                remedy: cause.remedy.to_owned(),
+                callee: callee(),
+            });
         }
 
         let mut seen = BTreeSet::new();
@@ -274,7 +288,7 @@ impl PortFilter {
             names => format!("ports of {id}: {names}"),
         };
         let message = format!("to: workload {id} has no port {name:?}");
-        Some(Mismatch { code: Some(DiagnosticCode::UnknownPort), message, remedy })
+        Some(Mismatch { code: Some(DiagnosticCode::UnknownPort), message, remedy, callee: callee() })
     }
 }
 

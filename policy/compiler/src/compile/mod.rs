@@ -21,6 +21,7 @@ mod emit;
 mod fleet;
 mod groups;
 mod interner;
+mod mismatches;
 mod prepare;
 mod resolve;
 mod samples;
@@ -137,6 +138,9 @@ impl Compiled {
             affected.add_workloads(&self.fleet, &self.groups.all[group].members);
         }
 
+        let warned = self.resolution.mismatches.changed_workloads(&previous.mismatches, &self.groups, &self.fleet);
+        affected.add_workloads(&self.fleet, &warned);
+
         if self.rules.is_mostly_stale() {
             *self = Self::with_fleet(rules, std::mem::take(&mut self.fleet));
         }
@@ -198,7 +202,9 @@ impl Compiled {
             groups.retain(|group| !self.rules_by_group[*group].is_empty() && is_valid(group));
             groups.retain(|group| replicas.iter().any(|replica| self.groups.all[*group].selects(&replica.workload)));
             used.extend(groups.iter().copied());
-            local.workloads.push((replicas, groups));
+
+            let mismatches = self.resolution.mismatches.of(index, &replicas, &self.groups);
+            local.workloads.push(emit::LocalWorkload { replicas, groups, mismatches });
         }
 
         for group in used {

@@ -8,6 +8,7 @@ use super::budget::{Budget, Problem};
 use super::conflicts::Conflicts;
 use super::fleet::Fleet;
 use super::groups::{Groups, Mismatch};
+use super::mismatches::Mismatches;
 use super::prepare::{PreparedRule, PreparedRules};
 use crate::rules::{Destination, PeerPattern, Rule, Source, is_foreign_uri};
 
@@ -29,6 +30,8 @@ pub(super) struct Resolved {
 pub(super) struct Resolution {
     pub(super) rules: Vec<Resolved>,
     pub(super) problems: Vec<(Arc<Rule>, Diagnostic)>,
+    /// Those of the problems that go into bundles.
+    pub(super) mismatches: Mismatches,
 }
 
 impl Resolved {
@@ -44,6 +47,7 @@ impl Resolution {
         let mut conflicts = Conflicts::new(rules.all.iter().flat_map(|rule| &rule.claims), &rules.slots);
         let mut budget = Budget::new(rules.all.iter().map(|rule| rule.charge), &rules.accounts);
         let active_count = rules.all.len() - inactive_count;
+        resolution.mismatches = Mismatches::new(&rules.all[..active_count], groups);
 
         for (index, prepared) in rules.all.iter().enumerate() {
             let PreparedRule { ref rule, version, callers, callees, charge, .. } = *prepared;
@@ -87,7 +91,7 @@ impl Resolution {
 
     fn report_mismatches(&mut self, rule: &Arc<Rule>, resolved: Resolved, groups: &Groups) {
         for mismatch in resolved.sides().flat_map(|side| &groups.all[side].mismatches) {
-            let Mismatch { code, message, remedy } = mismatch.clone();
+            let Mismatch { code, message, remedy, .. } = mismatch.clone();
             self.problems.push((Arc::clone(rule), Diagnostic { code, ..rule.diagnostic(message, remedy) }));
         }
     }

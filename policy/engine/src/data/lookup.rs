@@ -157,6 +157,33 @@ impl NodeData {
         Some((tenant, self.peers.get(tenant)?))
     }
 
+    /// Returns the names and numbers of the ports of a workload on this node, or of those that rules name on another.
+    pub(crate) fn known_ports(&self, to: &str) -> Vec<(String, u16)> {
+        let mut ports: Vec<(String, u16)> = match self.find(to) {
+            Some((_, entry)) => entry.ports.iter().map(|(name, port)| (name.clone(), port.port)).collect(),
+            None => self.workloads.keys().flat_map(|source| self.granted_ports(source, to)).collect(),
+        };
+
+        ports.sort();
+        ports.dedup();
+        ports
+    }
+
+    /// Returns the ports of `to` that rules of `source` target.
+    pub(crate) fn granted_ports(&self, source: &str, to: &str) -> Vec<(String, u16)> {
+        let mut ports = Vec::new();
+        let host = to.split_once('/').and_then(|(tenant, name)| Host::parse(&format!("{name}.{tenant}.nova")).ok());
+        for (_, target) in host.iter().flat_map(|host| self.targets_for(source, host)) {
+            if let EgressTarget::Workload { port, port_name, .. } = target {
+                ports.push((port_name.clone(), *port));
+            }
+        }
+
+        ports.sort();
+        ports.dedup();
+        ports
+    }
+
     /// Returns the keys under which the rules of `workload` are stored: its own, and the IDs of its groups.
     pub(crate) fn subjects(&self, workload: &str) -> impl Iterator<Item = &str> {
         let found = self.find(workload).into_iter();

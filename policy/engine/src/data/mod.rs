@@ -183,9 +183,24 @@ pub struct WorkloadEntry {
     /// IDs of the groups whose rules apply to the workload.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub groups: Vec<String>,
-    /// Ports by name at compile time. Used only to interpret queries, never for decisions.
+    /// Ports by name at compile time. Used only for queries and warnings, never for decisions.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<String, PortEntry>,
+    /// A few of the workload's rules that do not fit their callee. Used only for hints.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub mismatches: Vec<RuleMismatch>,
+}
+
+/// The compiler's warning about a rule whose callee is not in the workload table, or has no suitable port.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RuleMismatch {
+    /// Rule ID from the rules file.
+    pub rule: String,
+    /// The callee, as `tenant/name`.
+    pub callee: String,
+    /// The text of the warning.
+    pub warning: String,
 }
 
 /// A workload port as seen by the compiler.

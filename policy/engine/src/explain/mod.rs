@@ -3,6 +3,7 @@
 mod forecast;
 pub(crate) mod hints;
 mod lookups;
+mod ports;
 
 use std::fmt;
 
@@ -196,21 +197,25 @@ fn format_destination(input: &Input) -> String {
 fn denial_hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
     use crate::decision::DecisionReason as Reason;
     let workload = input.workload();
-    let Some((_, entry)) = data.find(workload) else {
+    let Some((key, entry)) = data.find(workload) else {
         if data.namesakes(workload).next().is_some() {
             return format!("several tenants have a workload {workload:?}: write TENANT/{workload}");
         }
 
-        let remedy = suggest::workload(workload, data).map_or_else(
-            || "was it compiled for this node?".to_owned(),
-            |suggestion| format!("did you mean {suggestion}?"),
+        let suggestion = suggest::workload(workload, data).map(|name| format!(", or did you mean {name}?"));
+        return format!(
+            "workload {workload:?} is not in this bundle: add it to the workload table for this node{}",
+            suggestion.unwrap_or_default()
         );
-        return format!("workload {workload:?} is not in this bundle: {remedy}");
     };
 
     let workload = Some(bare_name(workload)).filter(|name| data.find(name).is_some()).unwrap_or(workload);
     match (decision.reason, input.direction()) {
         (Reason::NoGrant, Direction::Egress) => {
+            if let Some(hint) = ports::egress_hint(data, entry, workload, input) {
+                return hint;
+            }
+
             let host = input.dest_host().unwrap_or_default();
             let suggestion = suggest::host(host, data).map(|suggestion| {
                 format!("no rule in this bundle targets {host}: did you mean {suggestion}? Otherwise: ")
@@ -219,15 +224,17 @@ fn denial_hint(data: &NodeData, input: &Input, decision: &Decision) -> String {
             if input.dest_port() == Some(HTTP_PORT) && !input.is_udp() && input.host().is_some_and(is_public_name) {
                 remedy += "; one for port 443 with an http block serves this call over TLS";
             }
+            if input.dest_port().is_some() && ports::is_unknown_callee(data, entry, input) {
+                remedy += &format!(" if {host} has that port");
+            }
             suggestion.unwrap_or_default() + &remedy
         }
         (Reason::NoGrant, Direction::Ingress) => {
-            let port = input.port().unwrap_or("(none)");
-            if !entry.ports.is_empty() && !entry.ports.contains_key(port) {
-                let port_names: Vec<&str> = entry.ports.keys().map(String::as_str).collect();
-                return format!("workload {workload} has no port {port}, only {}", port_names.join(", "));
+            if let Some(hint) = ports::ingress_hint(entry, key, input) {
+                return hint;
             }
 
+            let port = input.port().unwrap_or("(none)");
             let caller = input.peer().or(input.src_ip()).unwrap_or("this caller");
             let suggestion = input.peer().and_then(|peer| suggest::caller(peer, workload, data));
             let suggestion =
