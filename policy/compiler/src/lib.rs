@@ -13,6 +13,7 @@ pub mod import;
 mod listing;
 pub mod publish;
 pub mod queue;
+pub mod reach;
 pub mod renewal;
 pub mod review;
 pub mod rules;

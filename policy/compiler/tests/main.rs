@@ -4,6 +4,7 @@
 
 mod bundle_vectors;
 mod cli;
+mod cli_explain;
 mod cli_files;
 mod cli_profile;
 mod cli_review;

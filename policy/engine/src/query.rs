@@ -1,15 +1,18 @@
 //! Parses queries such as `x -> service-a GET /v1/orders` and expands them into the policy inputs of one node.
 //!
 //! A query can involve two decisions: egress on the caller's supervisor and ingress on the callee's. Only the ends that
-//! run on the bundle's node are evaluated.
+//! run on the bundle's node are evaluated. One end may be `*`, which its user replaces with each workload in turn.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
-use nova_model::host::{Host, HostError, parse_port};
+use nova_audit::Direction;
+use nova_model::host::{Host, HostError, HostKind, parse_port};
+use nova_proto::admin::supervisor::UncheckedEnd;
 use nova_proto::ids::SpiffeId;
 use thiserror::Error;
 
+use crate::condition::RuleEntry;
 use crate::data::{EgressTarget, NodeData};
 use crate::engine::Policy;
 use crate::explain::hints;
@@ -21,6 +24,9 @@ use crate::{method_guard, reference, suggest};
 
 /// Placeholder for the caller's address when no rule depends on it.
 const ANY_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+
+/// Stands for any caller or any destination.
+const ANY: &str = "*";
 
 /// A parsed query that has not yet been resolved against a bundle.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,6 +62,15 @@ enum Operation {
     Request { method: String, method_override: Option<&'static str>, path: CanonicalPath },
 }
 
+/// The end of a query that is `*`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Wildcard {
+    /// `* -> X`
+    Caller,
+    /// `X -> *`
+    Destination,
+}
+
 /// An error parsing a query or resolving it on this node.
 #[derive(Debug, Error)]
 pub enum QueryError {
@@ -65,6 +80,9 @@ pub enum QueryError {
          db:5432 opaque\""
     )]
     Syntax,
+    /// An end is `*`, but the policy is that of one node.
+    #[error("`*` needs the rules of all nodes: run `nova-policy explain` with --rules and --workloads")]
+    Wildcard,
     /// The request path is invalid.
     #[error("the path is rejected before policy is evaluated")]
     Path(#[source] PathError),
@@ -230,7 +248,7 @@ fn parse_identity(text: &str) -> Result<Caller, QueryError> {
     }
 
     let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'/');
-    if text.is_empty() || !text.bytes().all(is_name_byte) {
+    if text != ANY && (text.is_empty() || !text.bytes().all(is_name_byte)) {
         return Err(invalid());
     }
 
@@ -251,6 +269,107 @@ impl Query {
             self.port = Some(port.to_string());
             self.is_routed = true;
         }
+    }
+
+    /// Returns the end that is `*`, the caller first.
+    pub fn wildcard(&self) -> Option<Wildcard> {
+        if self.caller() == Some(ANY) {
+            return Some(Wildcard::Caller);
+        }
+        (self.to == ANY).then_some(Wildcard::Destination)
+    }
+
+    /// Returns the caller as it was written, if it is a workload.
+    pub fn caller(&self) -> Option<&str> {
+        if let Caller::Workload(name) = &self.from { Some(name) } else { None }
+    }
+
+    /// Returns the destination's host. That of `tenant/name` is `name.tenant.nova`.
+    pub fn host(&self) -> &str {
+        &self.to
+    }
+
+    /// Returns the port's number or name, if the query has one.
+    pub fn port(&self) -> Option<&str> {
+        self.port.as_deref()
+    }
+
+    /// Replaces the caller with the workload `tenant/name`.
+    #[must_use]
+    pub fn with_caller(&self, workload: &str) -> Self {
+        Self { from: Caller::Workload(workload.to_owned()), ..self.clone() }
+    }
+
+    /// Replaces the destination with `host` and its `port`, which is a number or a name.
+    #[must_use]
+    pub fn with_destination(&self, host: &str, port: &str) -> Self {
+        Self { to: host.to_owned(), port: Some(port.to_owned()), is_routed: true, ..self.clone() }
+    }
+
+    /// Replaces the destination's host, and keeps its port.
+    #[must_use]
+    pub fn with_host(&self, host: &str) -> Self {
+        Self { to: host.to_owned(), ..self.clone() }
+    }
+
+    /// Returns the query for a destination with this protocol, or `None` if it asks for the other one.
+    pub fn for_protocol(&self, is_udp: bool) -> Option<Self> {
+        match self.operation {
+            Operation::Connect if is_udp => Some(Self { operation: Operation::Udp, ..self.clone() }),
+            _ => (is_udp == (self.operation == Operation::Udp)).then(|| self.clone()),
+        }
+    }
+
+    /// Returns whether the query asks only for a connection, and not for what it carries.
+    pub fn is_connection(&self) -> bool {
+        self.operation == Operation::Connect
+    }
+
+    /// Returns whether the query needs no default port, because it has a port or a scheme, or is a lookup.
+    pub fn implies_port(&self) -> bool {
+        self.port.is_some() || self.uses_tls.is_some() || self.operation == Operation::Lookup
+    }
+
+    /// Returns whether the methods and paths of `rule` exclude the query's request or opaque stream.
+    pub fn is_excluded_by(&self, rule: &RuleEntry) -> bool {
+        let matches = match &self.operation {
+            Operation::Request { method, path, .. } => {
+                let connect = Input::ingress_connect("", "", &Peer::Anonymous, ANY_ADDRESS);
+                rule.matches_method_and_path(&connect.request(method, path))
+            }
+            Operation::Opaque => rule.methods.is_empty(),
+            Operation::Connect | Operation::Udp | Operation::Lookup => true,
+        };
+        !matches && !rule.audits()
+    }
+
+    /// Returns the workload at the other end of `inputs`, if they decide only one end of a call between workloads.
+    pub fn unchecked_end(&self, policy: &Policy, inputs: &[Input]) -> Option<UncheckedEnd> {
+        let first = inputs.first()?;
+        if inputs.iter().any(|input| input.direction() != first.direction()) {
+            return None;
+        }
+
+        if first.direction() == Direction::Ingress {
+            first.local_trust_domain()?;
+            let (_, path) = first.peer()?.split_once("/t/")?;
+            let (tenant, name) = path.split_once("/w/")?;
+            return Some(UncheckedEnd::Caller(format!("{tenant}/{name}")));
+        }
+
+        if matches!(self.operation, Operation::Udp | Operation::Lookup) {
+            return None;
+        }
+
+        let callee = match (routed_callee(policy, first), first.host()?.kind()) {
+            (Some(callee), _) => callee.workload,
+            (None, HostKind::Workload { name, tenant }) => {
+                let (_, caller) = policy.data().find(first.workload())?;
+                format!("{}/{name}", tenant.unwrap_or(&caller.tenant))
+            }
+            (None, _) => return None,
+        };
+        (!policy.has_workload(&callee)).then_some(UncheckedEnd::Callee(callee))
     }
 
     fn from_url(from: &str, method: &str, url: &str) -> Result<Self, QueryError> {
@@ -292,6 +411,10 @@ impl Query {
     /// Fails if neither end runs on the node, if the destination refuses the URL's scheme, or if the port or a required
     /// address cannot be determined.
     pub fn inputs(&self, policy: &Policy, addresses: &dyn Fn(&str) -> Vec<IpAddr>) -> Result<Vec<Input>, QueryError> {
+        if self.wildcard().is_some() {
+            return Err(QueryError::Wildcard);
+        }
+
         let data = policy.data();
         let mut inputs = Vec::new();
         let (source, target) = self.workloads(data)?;
@@ -299,13 +422,17 @@ impl Query {
             inputs.push(self.deciding_input(policy, self.egress_input(source, &target, policy)?)?);
         }
 
-        let target = target.as_str();
+        // The caller's rules say where a name leads, which may be an alias, or another port than the one written.
+        let routed = inputs.first().and_then(|egress| routed_callee(policy, egress));
+        let target = routed.as_ref().map_or(target.as_str(), |callee| &callee.workload);
         if policy.has_workload(target)
             && !matches!(self.operation, Operation::Udp | Operation::Lookup)
             && let Some(peer) = self.peer(source.as_deref(), target, data)
+            && let Some(port) = match &routed {
+                Some(callee) => Some(callee.port.clone()),
+                None => self.ingress_port(target, inputs.first().and_then(Input::dest_port), data)?,
+            }
         {
-            let number = inputs.first().and_then(Input::dest_port);
-            let port = self.ingress_port(target, number, data)?;
             let input_for =
                 |address| self.apply_operation(Input::ingress_connect(target, port.as_str(), &peer, address));
             let source_ips = self.source_ips(policy, &input_for(ANY_ADDRESS), source.as_deref().map(addresses))?;
@@ -389,12 +516,17 @@ impl Query {
             return Ok(Input::egress_lookup(source, &host));
         }
 
-        let mut ports = known_ports(target, data);
+        let mut ports = data.known_ports(target);
 
         // If the source has rules for only one port, default to it.
-        let granted: Vec<(String, u16)> = granted_ports(source, target, data);
+        let granted: Vec<(String, u16)> = data.granted_ports(source, target);
         if self.port.is_none() && granted.len() == 1 {
             ports = granted;
+        } else {
+            // A replica on another node may have a port that the local ones lack.
+            ports.extend(granted);
+            ports.sort();
+            ports.dedup();
         }
 
         let known = || ports.iter().map(|(name, number)| format!("{name} ({number})")).collect();
@@ -422,10 +554,11 @@ impl Query {
         })
     }
 
-    /// Resolves the name of the ingress port. `number` is the port used in the egress input, if any.
-    fn ingress_port(&self, target: &str, number: Option<u16>, data: &NodeData) -> Result<String, QueryError> {
+    /// Resolves the name of the ingress port. `number` is the port used in the egress input, if any. Returns `None` if
+    /// the callee lacks that port, so that the call cannot arrive.
+    fn ingress_port(&self, target: &str, number: Option<u16>, data: &NodeData) -> Result<Option<String>, QueryError> {
         let mut known: Vec<String> = data.ingress_tables(target).map(|(name, _)| name.clone()).collect();
-        let numbered = known_ports(target, data);
+        let numbered = data.known_ports(target);
         known.extend(numbered.iter().map(|(name, _)| name.clone()));
         known.sort();
         known.dedup();
@@ -435,15 +568,16 @@ impl Query {
             Some(text) => {
                 let by_number = parse_port(text).ok();
                 match (name_of(by_number), by_number, known.as_slice()) {
-                    (Some(name), ..) => Ok(name),
-                    // The bundle lacks the port number because no local workload calls it, but there is only one port.
-                    (None, Some(_), [only]) => Ok(only.clone()),
+                    (Some(name), ..) => Ok(Some(name)),
+                    (None, Some(_), _) if number.is_some() && !numbered.is_empty() => Ok(None),
+                    // The bundle lists no numbers, but there is only one port.
+                    (None, Some(_), [only]) if numbered.is_empty() => Ok(Some(only.clone())),
                     (None, Some(_), _) => Err(QueryError::Port { to: self.to.clone(), known }),
-                    (None, None, _) => Ok(text.to_owned()),
+                    (None, None, _) => Ok(Some(text.to_owned())),
                 }
             }
-            None if known.len() == 1 => Ok(known.remove(0)),
-            None => name_of(number).ok_or_else(|| QueryError::Port { to: self.to.clone(), known }),
+            None if known.len() == 1 => Ok(Some(known.remove(0))),
+            None => name_of(number).map(Some).ok_or_else(|| QueryError::Port { to: self.to.clone(), known }),
         }
     }
 
@@ -463,38 +597,35 @@ impl Query {
     }
 }
 
+/// The workload to which the caller's rules send a call.
+struct Callee {
+    /// `tenant/name`.
+    workload: String,
+    /// The name of its port.
+    port: String,
+}
+
+fn routed_callee(policy: &Policy, egress: &Input) -> Option<Callee> {
+    let host = egress.host().filter(|_| !egress.is_udp())?;
+    let port = egress.dest_port()?;
+
+    // An alias can also be covered by a wildcard, and then only the deciding rule tells them apart.
+    let rule = policy.preview(egress).rule_id;
+    let mut targets =
+        policy.egress_targets(egress.subject(), host, port).filter(|(id, _)| rule.is_empty() || **id == *rule);
+
+    targets.find_map(|(_, target)| match target {
+        EgressTarget::Workload { host, port_name, .. } => {
+            Some(Callee { workload: workload_key(host), port: port_name.clone() })
+        }
+        _ => None,
+    })
+}
+
 /// Converts `x.t.nova` to `t/x`, and returns any other name unchanged.
 fn workload_key(name: &str) -> String {
     let qualified = name.strip_suffix(".nova").and_then(|rest| rest.split_once('.'));
     qualified.map_or_else(|| name.to_owned(), |(name, tenant)| format!("{tenant}/{name}"))
-}
-
-/// Returns the names and numbers of a workload's ports that appear in the bundle.
-fn known_ports(to: &str, data: &NodeData) -> Vec<(String, u16)> {
-    let mut ports: Vec<(String, u16)> =
-        data.workloads.keys().flat_map(|source| granted_ports(source, to, data)).collect();
-    if let Some((_, entry)) = data.find(to) {
-        ports.extend(entry.ports.iter().map(|(name, port)| (name.clone(), port.port)));
-    }
-
-    ports.sort();
-    ports.dedup();
-    ports
-}
-
-/// Returns the ports of `to` that rules of `source` target.
-fn granted_ports(source: &str, to: &str, data: &NodeData) -> Vec<(String, u16)> {
-    let mut ports = Vec::new();
-    let host = to.split_once('/').and_then(|(tenant, name)| Host::parse(&format!("{name}.{tenant}.nova")).ok());
-    for (_, target) in host.iter().flat_map(|host| data.targets_for(source, host)) {
-        if let EgressTarget::Workload { port, port_name, .. } = target {
-            ports.push((port_name.clone(), *port));
-        }
-    }
-
-    ports.sort();
-    ports.dedup();
-    ports
 }
 
 /// Returns the external CA that has a rule for this identity.

@@ -346,6 +346,29 @@ pub struct ExplanationView {
 pub struct EndView {
     pub input: Value,
     pub explanation: ExplanationView,
+    /// Set if the call has another end, which is a workload on another node and may still deny it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unchecked: Option<UncheckedEnd>,
+}
+
+/// The end of a call between workloads that is not in a bundle.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum UncheckedEnd {
+    /// The caller, as `tenant/name`.
+    Caller(String),
+    /// The callee, as `tenant/name`.
+    Callee(String),
+}
+
+impl fmt::Display for UncheckedEnd {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (end, workload) = match self {
+            Self::Caller(workload) => ("caller", workload),
+            Self::Callee(workload) => ("callee", workload),
+        };
+        write!(f, "the {end} {workload} was not checked, and its node may deny the call")
+    }
 }
 
 /// The evaluation of one rule.

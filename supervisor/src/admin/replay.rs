@@ -30,6 +30,7 @@ pub(super) fn explain_pair(state: &AdminState, pair: &str, revision: Option<&str
     let bad_input = |error: QueryError| {
         let remedy = match error {
             QueryError::TlsRequired(_) => "call https://, or change the rule",
+            QueryError::Wildcard => "here, name both ends",
             _ => {
                 "write \"x -> service-a:8443 GET /v1/orders\", \"x -> api.example.com:443\" or \"spiffe://... -> a:https GET /p\""
             }
@@ -66,12 +67,17 @@ pub(super) fn explain_pair(state: &AdminState, pair: &str, revision: Option<&str
     };
 
     let inputs = pair.inputs(&policy, &addresses).map_err(bad_input)?;
+    let unchecked = pair.unchecked_end(&policy, &inputs);
 
-    let explain_end = |input: &Input| EndView {
-        input: serde_json::to_value(input).unwrap_or_default(),
-        explanation: view::effective_explanation(state, &policy, input),
+    let explain_end = |input: Input| {
+        let input = view::with_endpoint_port(state, &policy, input);
+        EndView {
+            input: serde_json::to_value(&input).unwrap_or_default(),
+            explanation: view::effective_explanation(state, &policy, &input),
+            unchecked: unchecked.clone(),
+        }
     };
-    Ok(inputs.iter().map(explain_end).collect())
+    Ok(inputs.into_iter().map(explain_end).collect())
 }
 
 pub(super) fn decide(state: &AdminState, input: Value) -> Result<DecisionView, AdminError> {

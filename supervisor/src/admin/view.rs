@@ -68,6 +68,17 @@ pub(super) fn effective_explanation(state: &AdminState, policy: &Policy, input: 
     apply_address_table(state, input, ExplanationView { decision, hint, ..explained })
 }
 
+/// Replaces the bundle's name of an inbound port with the name that an endpoint has for it, which a real call has.
+pub(super) fn with_endpoint_port(state: &AdminState, policy: &Policy, input: Input) -> Input {
+    for spec in callee_endpoints(state, policy, &input) {
+        let mismatches = PortMismatch::all(&spec.workload, policy.data());
+        if let Some(mismatch) = mismatches.iter().find(|mismatch| mismatch.name_in_bundle == input.port()) {
+            return input.with_port(mismatch.port.name.as_str());
+        }
+    }
+    input
+}
+
 /// Describes the mismatch if an inbound call is to an endpoint's port that the bundle does not list.
 fn port_hint(state: &AdminState, policy: &Policy, input: &Input) -> Option<String> {
     callee_endpoints(state, policy, input).iter().find_map(|spec| {

@@ -164,11 +164,17 @@ pub(super) fn explanation(response: &Value) -> Rendered {
 pub(super) fn call_ends(response: &Value) -> Rendered {
     let views = Vec::<EndView>::deserialize(response)?;
     let render_end = |view: &EndView| {
-        let EndView { input, explanation } = view;
+        let EndView { input, explanation, .. } = view;
         let input_json = cell(input.to_string());
         format!("{}\ninput: {input_json}\n{}", format_verdict(&explanation.decision), format_checks(explanation))
     };
-    Ok(views.iter().map(render_end).collect::<Vec<_>>().join("\n"))
+    let mut text = views.iter().map(render_end).collect::<Vec<_>>().join("\n");
+
+    if let Some(unchecked) = views.first().and_then(|view| view.unchecked.as_ref()) {
+        text +=
+            &format!("note: {};\n  `nova-policy explain` with --rules checks both ends\n", cell(unchecked.to_string()));
+    }
+    Ok(text)
 }
 
 pub(super) fn replay(response: &Value) -> Rendered {

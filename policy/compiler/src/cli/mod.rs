@@ -3,6 +3,7 @@
 mod bundle;
 mod controller;
 mod decide;
+mod explain;
 mod files;
 mod import;
 mod keys;
@@ -71,10 +72,14 @@ enum Command {
     Keygen(keys::KeygenArgs),
     /// Evaluate an input and print the decision
     Decide(decide::DecideArgs),
-    /// Print the decision for an input and why each rule did not match
-    Explain(decide::DecideArgs),
+    /// Print the decision for a call and why each rule did not match
+    ///
+    /// With --rules and --workloads, it checks both ends of the call, and one end may be `*`: "* -> shop/orders" lists
+    /// the callers of a workload, and "shop/web -> *" its destinations.
+    Explain(explain::ExplainArgs),
     /// List the calls in audit logs that other rules would deny or allow
     ///
+    /// Also lists the calls and the last use of each rule.
     /// Exits with 0 if no decision changes, 2 if a call would be newly denied, and 4 if calls would only be newly
     /// allowed.
     Simulate(simulate::SimulateArgs),
@@ -118,7 +123,7 @@ pub(crate) fn run() -> anyhow::Result<ExitCode> {
         Command::Controller(args) => controller::run(args),
         Command::Keygen(keygen) => keys::run(&keygen),
         Command::Decide(args) => decide::decide(&args),
-        Command::Explain(args) => decide::explain(&args),
+        Command::Explain(args) => explain::run(&args),
         Command::Simulate(args) => simulate::run(&args),
         Command::Review(review) => review::review(&review),
         Command::Approve(approve) => review::approve(&approve),

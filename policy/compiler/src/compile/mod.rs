@@ -77,6 +77,16 @@ impl Compiled {
         Self::with_fleet(rules, Fleet::new(table))
     }
 
+    /// Returns the data of all workloads as if one node ran them, and the mismatches between rules and workloads.
+    pub(crate) fn for_all_nodes(rules: &RuleSet, mut table: Table) -> (NodeData, Report) {
+        for row in &mut table.endpoints {
+            row.node = None;
+        }
+
+        let compiled = Self::new(rules, &table);
+        (compiled.node_data(""), compiled.report())
+    }
+
     /// Replaces the rules, and the table if one is given. The result is the same as that of [`Self::new`].
     pub fn update(&mut self, rules: &RuleSet, table: Option<&Table>) -> AffectedNodes {
         self.update_fleet(rules, table.map(Fleet::new))

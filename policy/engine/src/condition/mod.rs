@@ -122,6 +122,11 @@ impl RuleEntry {
         self.audit && self.credential.is_empty() && !self.l4
     }
 
+    /// Returns whether the rule's methods and paths match a request, whatever its other conditions require.
+    pub(crate) fn matches_method_and_path(&self, request: &Input) -> bool {
+        methods::Methods.holds(self, request) && paths::Paths.holds(self, request)
+    }
+
     /// Returns whether only the rule's methods and paths depend on how a server interprets the request.
     pub fn is_lenient(&self) -> bool {
         let reads_request = !self.credential.is_empty() || self.mcp.is_some() || !self.refuses.is_empty();

@@ -91,7 +91,7 @@ impl Condition for Paths {
     fn checks(&self, rule: &RuleEntry, input: &Input) -> Vec<Check> {
         let mut checks = Vec::new();
         if !rule.l4 {
-            let check = |name, path| Check::new(name, rule.format_paths(), path, rule.matches_path(path));
+            let check = |name, path| Check::new(name, rule.path_patterns().join(", "), path, rule.matches_path(path));
             checks.push(check("path", input.path()));
             checks.extend(input.alternate_paths().map(|path| check("path_as_read", Some(path))));
         }
@@ -222,13 +222,13 @@ impl RuleEntry {
         self.l4 || path.is_some_and(covered)
     }
 
-    /// Formats the path patterns in rules file syntax.
-    fn format_paths(&self) -> String {
+    /// Returns the path patterns in rules file syntax.
+    pub fn path_patterns(&self) -> Vec<String> {
         let mut patterns: Vec<String> = self.exact.keys().cloned().collect();
         patterns.extend(self.prefix.iter().map(|prefix| format!("{prefix}**")));
         patterns.extend(self.segs.iter().map(|pattern| format!("/{}", pattern.join("/"))));
         patterns.extend(self.segs_prefix.iter().map(|pattern| format!("/{}/**", pattern.join("/"))));
-        patterns.join(", ")
+        patterns
     }
 }
 

@@ -47,7 +47,7 @@ impl Egress {
     }
 
     /// Returns the TCP and ICMP rules, except those for groups, in unspecified order.
-    pub(crate) fn rules(&self) -> impl Iterator<Item = &RuleEntry> {
+    pub fn rules(&self) -> impl Iterator<Item = &RuleEntry> {
         // Exhaustive, so that a new table cannot be forgotten.
         let Self { exact, suffix, public, cidr, icmp, groups: _, inactive_tls: _, udp: _ } = self;
 
@@ -151,7 +151,7 @@ impl IngressPort {
     }
 
     /// Returns all rules, in unspecified order.
-    pub(crate) fn rules(&self) -> impl Iterator<Item = &RuleEntry> {
+    pub fn rules(&self) -> impl Iterator<Item = &RuleEntry> {
         let Self { peer, groups, tenants, external, cidr, pods, jwt } = self;
 
         let cidr = cidr.iter().map(|entry| &entry.rules);

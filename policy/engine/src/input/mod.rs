@@ -357,6 +357,12 @@ impl Input {
         })
     }
 
+    /// Replaces the name of the port. Has no effect on egress inputs.
+    #[must_use]
+    pub fn with_port(self, name: &str) -> Self {
+        self.modify(|fields| fields.port = fields.port.take().and(Some(name.into())))
+    }
+
     /// Replaces the destination port, if there is one.
     pub(crate) fn with_dest_port(self, port: u16) -> Self {
         self.modify(|fields| fields.dest_port = fields.dest_port.and(Some(port)))
