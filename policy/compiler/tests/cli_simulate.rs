@@ -223,3 +223,31 @@ fn judges_plaintext_and_port() {
         assert!(text.contains(expected), "{text}");
     }
 }
+
+#[test]
+fn lists_use_of_every_rule() {
+    let dir = fixture();
+    let old = with(record(&request("a", "/new/1"), "rule"), "tenant", "t");
+    let new = with(old.clone(), "time", "2026-02-01T00:00:00.5Z");
+    let denied = with(record(&request("a", "/old"), "l7_mismatch"), "time", "2026-03-01T00:00:00Z");
+
+    // Its input is redacted, but the record still shows that the rule is needed.
+    let redacted = with(with(old.clone(), "rule", "x-to-web"), "input_hash", Value::Null);
+
+    let namesake = with(with(redacted.clone(), "rule", "admins"), "tenant", "other");
+
+    let log = lines(&[new, old, denied, redacted, namesake]);
+    let expected = json!({
+        "first_call": "2026-01-01T00:00:00Z",
+        "last_call": "2026-03-01T00:00:00Z",
+        "rules": {
+            "t/admins": {"egress": 0, "ingress": 0, "last_used": null},
+            "t/x-to-a": {"egress": 2, "ingress": 0, "last_used": "2026-02-01T00:00:00Z"},
+            "t/x-to-web": {"egress": 1, "ingress": 0, "last_used": "2026-01-01T00:00:00Z"},
+        },
+    });
+    assert_field(&simulate(dir.path(), &log, "--json"), 0, "/usage", expected);
+
+    let text = String::from_utf8(simulate(dir.path(), &log, "").stdout).unwrap();
+    assert!(text.lines().nth(2).is_some_and(|line| line.contains("never") && line.ends_with("admins")), "{text}");
+}

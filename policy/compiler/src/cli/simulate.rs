@@ -11,7 +11,7 @@ use clap::Args;
 use flate2::bufread::MultiGzDecoder;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use nova_engine::site::SitePolicy;
-use nova_policy::simulate::{Call, Changes, Outcome, Simulation, Tally};
+use nova_policy::simulate::{Call, Changes, Outcome, RuleUsage, Simulation, Tally, Usage};
 
 use super::sources::{self, SourceArgs};
 use super::{EXIT_REJECTED, files};
@@ -105,8 +105,9 @@ fn replay_log(simulation: &mut Simulation, path: &Path, progress: &ProgressBar) 
 }
 
 fn render(outcome: &Outcome) -> Result<String, std::fmt::Error> {
-    let Outcome { records, unchanged, newly_denied, newly_allowed, unjudged } = outcome;
+    let Outcome { records, unchanged, newly_denied, newly_allowed, unjudged, usage } = outcome;
     let mut text = String::new();
+    render_usage(&mut text, usage)?;
     render_changes(&mut text, "Newly denied", newly_denied, |rule, reason| format!("was {rule}, now {reason}"))?;
     render_changes(&mut text, "Newly allowed", newly_allowed, |rule, reason| format!("was {reason}, now {rule}"))?;
 
@@ -122,6 +123,31 @@ fn render(outcome: &Outcome) -> Result<String, std::fmt::Error> {
     let allowed = newly_allowed.count;
     writeln!(text, "{records} records: {denied} newly denied, {allowed} newly allowed, {unchanged} unchanged")?;
     Ok(text)
+}
+
+/// Lists the unused rules, and then the others from the least recently used.
+fn render_usage(text: &mut String, usage: &Usage) -> std::fmt::Result {
+    let Some((first, last)) = usage.first_call.zip(usage.last_call).filter(|_| !usage.rules.is_empty()) else {
+        return Ok(());
+    };
+
+    let mut rules: Vec<_> = usage.rules.iter().collect();
+    rules.sort_by_key(|(_, usage)| usage.last_used);
+
+    writeln!(text, "Use of the rules from {first} to {last}:")?;
+    writeln!(text, "{:>9} {:>9}  {:20}  rule", "egress", "ingress", "last used")?;
+    for (id, RuleUsage { egress, ingress, last_used }) in rules.iter().take(MAX_SHOWN_GROUPS) {
+        let last_used = last_used.map_or_else(|| "never".to_owned(), |time| time.to_string());
+        writeln!(text, "{egress:>9} {ingress:>9}  {last_used:20}  {id}")?;
+    }
+
+    if rules.len() > MAX_SHOWN_GROUPS {
+        let rest = &rules[MAX_SHOWN_GROUPS..];
+        let unused = rest.iter().filter(|(_, usage)| usage.last_used.is_none()).count();
+        writeln!(text, "{:>9}  more rules, of which {unused} are unused; --json lists all", rest.len())?;
+    }
+
+    writeln!(text)
 }
 
 /// Lists the largest groups. `describe` words the change, given the rule and the reason for the denial.

@@ -3,6 +3,7 @@
 //! Records are untrusted and are read one at a time. Memory does not grow with their number or variety.
 
 mod judge;
+mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,6 +18,7 @@ use serde::{Serialize, Serializer};
 
 use self::judge::Comparison;
 pub use self::judge::Unjudged;
+pub use self::usage::{RuleUsage, Timestamp, Usage};
 use crate::compile::Compiled;
 use crate::rules::RuleSet;
 
@@ -47,6 +49,8 @@ pub struct Outcome {
     pub newly_allowed: Changes,
     /// Calls that could not be compared, by cause.
     pub unjudged: BTreeMap<Unjudged, Tally>,
+    /// The calls that each proposed rule allows.
+    pub usage: Usage,
 }
 
 /// The calls whose decision changes in one way.
@@ -89,15 +93,10 @@ pub struct Tally {
 
 impl Simulation {
     /// Compiles `rules` for all workloads, wherever they run. Also returns the mismatches between rules and workloads.
-    pub fn new(rules: &RuleSet, mut table: Table, site: SitePolicy) -> (Self, Report) {
-        for row in &mut table.endpoints {
-            row.node = None;
-        }
-
-        let compiled = Compiled::new(rules, &table);
-        let policy = compiled.node_data("");
-        let simulation = Self { policy, site, open_calls: OpenCalls::default(), outcome: Outcome::default() };
-        (simulation, compiled.report())
+    pub fn new(rules: &RuleSet, table: Table, site: SitePolicy) -> (Self, Report) {
+        let (policy, mismatches) = Compiled::for_all_nodes(rules, table);
+        let outcome = Outcome { usage: Usage::new(rules), ..Outcome::default() };
+        (Self { policy, site, open_calls: OpenCalls::default(), outcome }, mismatches)
     }
 
     /// Replays one line of an audit log.
@@ -131,8 +130,14 @@ impl Simulation {
         let count = record.count.unwrap_or(1);
         let Comparison { input, was_allowed, proposed } = match judge::compare(&self.policy, &mut self.site, record) {
             Ok(comparison) => comparison,
-            Err(cause) => return self.skip(cause, record, count),
+            Err(cause) => {
+                // A rule must not look unused because its calls cannot be decided again.
+                self.outcome.usage.add(&record.rule, record);
+                return self.skip(cause, record, count);
+            }
         };
+
+        self.outcome.usage.add(if proposed.allow { &proposed.rule_id } else { "" }, record);
 
         if was_allowed == proposed.allow {
             self.outcome.unchanged = self.outcome.unchanged.saturating_add(count);
