@@ -135,7 +135,7 @@ pub enum Reason {
     UpstreamCancelled,
     /// The callee's supervisor denied the call.
     CalleeDenied,
-    /// The callee's supervisor could not pass the call to its app.
+    /// The callee's supervisor could not serve the call, usually because its app is down.
     CalleeUnavailable,
     /// The supervisor is not permitted to open ping sockets.
     PingUnavailable,
@@ -339,10 +339,6 @@ impl PublicReason {
             Self::Unsupported => {
                 "unsupported request form or method; the proxy accepts `GET http://host/path` and `CONNECT \
                  host:port`, but not TRACE or UDP"
-            }
-            Self::Denied => {
-                "no rule grants this call; pass the decision id to nova allow, or ask the policy owner for a rule and \
-                 include the decision id"
             }
             other => other.message(),
         }

@@ -49,6 +49,19 @@ pub enum Mode {
     Dev,
 }
 
+/// The front end that runs a node. It changes only the advice in error responses and warnings.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Deployment {
+    /// The package, with any node agent.
+    #[default]
+    Platform,
+    /// The Helm chart.
+    Kubernetes,
+    /// `nova run`, whose user owns the policy.
+    Local,
+}
+
 /// The validated contents of `supervisor.toml`.
 #[derive(Debug, Clone)]
 pub struct Config {
@@ -116,8 +129,7 @@ pub struct NodeConfig {
     pub workers: usize,
     /// The UID and GID to switch to. Requires starting as root.
     pub run_as: Option<(u32, u32)>,
-    /// Whether this is the node of `nova run`, whose user owns the policy. Changes only the text of error responses.
-    pub is_local: bool,
+    pub deployment: Deployment,
 }
 
 /// The `[endpoints]` section, which has exactly one of `control` and `file`.

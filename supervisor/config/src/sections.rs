@@ -131,7 +131,7 @@ fn parse_node(document: &Document<'_>) -> (Option<NodeConfig>, Option<PathBuf>, 
     let instance = section.optional("instance", value::dns_name);
     let dedicated = section.optional("dedicated", value::workload);
     let workers = section.optional("workers", value::number(1..=MAX_WORKERS)).and_then(|n| usize::try_from(n).ok());
-    let is_local = section.optional("local", value::flag).unwrap_or(false);
+    let deployment = section.optional("deployment", value::deployment).unwrap_or_default();
     let run_as = run_as(&mut section);
     let run_dir = section.optional_file("run_dir");
     section.finish();
@@ -148,7 +148,7 @@ fn parse_node(document: &Document<'_>) -> (Option<NodeConfig>, Option<PathBuf>, 
         dedicated,
         workers: workers.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, Into::into)),
         run_as,
-        is_local,
+        deployment,
     });
     (config, run_dir, context)
 }

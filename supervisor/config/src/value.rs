@@ -6,8 +6,7 @@ pub(crate) use nova_daemon::config::value::*;
 use nova_model::WorkloadRef;
 use toml::de::DeValue;
 
-use crate::Mode;
-use crate::identity;
+use crate::{Deployment, Mode, identity};
 
 /// Parses a header name, or a prefix followed by `*`.
 pub(crate) fn header_pattern(value: &DeValue<'_>) -> ParseResult<String> {
@@ -93,6 +92,18 @@ pub(crate) fn mode(value: &DeValue<'_>) -> ParseResult<Mode> {
         "dev" => Ok(Mode::Dev),
         "production" => Ok(Mode::Production),
         other => Err(InvalidValueError::new(format!("{other:?} is not a mode"), "write \"production\" or \"dev\"")),
+    }
+}
+
+pub(crate) fn deployment(value: &DeValue<'_>) -> ParseResult<Deployment> {
+    match text(value)? {
+        "platform" => Ok(Deployment::Platform),
+        "kubernetes" => Ok(Deployment::Kubernetes),
+        "local" => Ok(Deployment::Local),
+        other => {
+            let remedy = "write \"platform\", \"kubernetes\" or \"local\"";
+            Err(InvalidValueError::new(format!("{other:?} is not a deployment"), remedy))
+        }
     }
 }
 

@@ -7,9 +7,11 @@ use std::time::{Instant, SystemTime};
 
 use http::{HeaderName, StatusCode};
 use nova_audit::{Detail, DetailCode, Direction, GrpcStatus, Reason, RecordKind, SkipAction, Verdict};
+use nova_daemon::audit::NODE_LOG_DIRS;
 use nova_engine::input::Input;
 use nova_model::host::Authority;
 use nova_proto::ids::PodUid;
+use nova_supervisor_config::Deployment;
 use tracing::Span;
 use tracing::field::display;
 
@@ -90,7 +92,25 @@ impl Entry {
 
     /// Returns whether the record goes to the log of a `nova run` node.
     pub(crate) fn is_on_local_node(&self) -> bool {
-        self.sink.is_local_node
+        self.sink.deployment == Deployment::Local
+    }
+
+    /// Returns the command that explains this record in the node's deployment.
+    pub(crate) fn explain_command(&self) -> String {
+        let id = self.reported_id();
+        let log = &self.sink.path;
+
+        match self.sink.deployment {
+            Deployment::Local => format!("nova why {id}"),
+            Deployment::Kubernetes => format!("nova why --namespace={} {id}", self.event.endpoint.workload.tenant),
+            Deployment::Platform if NODE_LOG_DIRS.iter().any(|dir| log.starts_with(dir)) => {
+                format!("nova why {id}  # on this workload's node")
+            }
+            Deployment::Platform => {
+                let log = log.display().to_string().replace('\'', r"'\''");
+                format!("nova why --log '{log}' {id}  # on this workload's node")
+            }
+        }
     }
 
     /// Returns the debug span in which to do the work that this record describes.

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::fmt::Write;
 use std::io;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -15,7 +16,7 @@ use nova_daemon::metrics::MetricsSnapshot;
 use nova_proto::admin::Problem;
 use nova_proto::admin::supervisor::AuditBudgetView;
 use nova_proto::ids::PodUid;
-use nova_supervisor_config::{AuditConfig, NodeConfig};
+use nova_supervisor_config::{AuditConfig, Deployment, NodeConfig};
 use serde::Serialize;
 
 use super::budget::{AuditBudgets, BudgetEffect};
@@ -42,7 +43,9 @@ pub struct AuditSink {
     lost_backlog: BacklogShare,
     summaries: Arc<Mutex<Summaries>>,
     pub(super) counters: Arc<TrafficCounters>,
-    pub(super) is_local_node: bool,
+    pub(super) deployment: Deployment,
+    /// The absolute path of the log.
+    pub(super) path: Arc<Path>,
 }
 
 /// The suppressed record counts of all threads.
@@ -82,7 +85,8 @@ impl AuditSink {
             lost_backlog: BacklogShare::default(),
             summaries,
             counters,
-            is_local_node: node.is_local,
+            deployment: node.deployment,
+            path: std::path::absolute(&config.file)?.into(),
         }))
     }
 
@@ -264,7 +268,8 @@ impl Component for AuditSink {
 
     /// Warns when the log's disk is nearly full, and about endpoints that exceed their budget.
     fn warnings(&self, _now: SystemTime) -> Vec<Problem> {
-        let setting = if self.is_local_node { "NOVA_AUDIT_BYTES_PER_HOUR" } else { "[audit] bytes_per_hour" };
+        let is_local = self.deployment == Deployment::Local;
+        let setting = if is_local { "NOVA_AUDIT_BYTES_PER_HOUR" } else { "[audit] bytes_per_hour" };
         let summarized = self.budgets.warning(BudgetEffect::Summarized, setting);
         let throttled = self.budgets.warning(BudgetEffect::Throttled, setting);
         [self.log.warning(), summarized, throttled].into_iter().flatten().collect()

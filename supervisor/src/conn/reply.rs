@@ -176,18 +176,9 @@ fn problem_body(record: &mut Entry, public: PublicReason, call: Option<&str>) ->
         message: (public == PublicReason::TooLarge).then(|| public.message()),
         decision_id: id,
         call,
-        explain: call.map(|_| explain_command(record)),
+        explain: call.map(|_| record.explain_command()),
     };
     problem.to_json()
-}
-
-fn explain_command(record: &Entry) -> String {
-    let id = record.reported_id();
-    if record.is_on_local_node() {
-        format!("nova why {id}")
-    } else {
-        format!("nova why {id} (add --namespace on Kubernetes), or nova-supervisor replay {id}")
-    }
 }
 
 fn problem_response(record: &mut Entry, public: PublicReason, call: Option<&str>) -> Response<ResponseBody> {

@@ -10,7 +10,7 @@ use nova_supervisor::audit::{AuditSink, Record};
 use nova_supervisor::authz::{Decider, Permit};
 use nova_supervisor::endpoint::Endpoint;
 use nova_supervisor::policy::bundles::FeedOutcome;
-use nova_supervisor_config::{AuditConfig, Mode, NodeConfig};
+use nova_supervisor_config::{AuditConfig, Deployment, Mode, NodeConfig};
 use nova_testkit::bundles::{BundleFixture, NODE, ONLY_A, X_READS_A, now};
 use nova_testkit::node::endpoint::spec;
 use nova_testkit::wait_until;
@@ -37,7 +37,7 @@ pub(crate) fn new_decider_with(node: &BundleFixture, file: &Path, required: bool
         slot: 0,
         workers: 1,
         run_as: None,
-        is_local: false,
+        deployment: Deployment::Platform,
     };
 
     let sink = AuditSink::open(&audit, &config).unwrap();

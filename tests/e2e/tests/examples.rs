@@ -362,7 +362,8 @@ fn check_command(line: &str) -> Option<String> {
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", &words.join(" ")]).env("PATH", programs()).env("NOVA_HOME", "/dev/null/nova");
         let (_, stderr) = stdout_stderr(&shell.stdin(Stdio::null()).output().unwrap());
-        let is_parsed = stderr.contains("/dev/null/nova") || stderr.contains("kubectl is not on PATH");
+        let lacks_log = words.contains(&"--log") && stderr.starts_with("nova: cannot read");
+        let is_parsed = stderr.contains("/dev/null/nova") || stderr.contains("kubectl is not on PATH") || lacks_log;
         return (!is_parsed).then_some(stderr);
     }
 

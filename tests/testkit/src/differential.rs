@@ -27,7 +27,8 @@ const MAX_INPUT_LEN: usize = 4096;
 const FLUSH_HOST: &str = "end-of-exchange.test";
 
 /// Record fields that differ between any two calls or nodes.
-const UNIQUE_FIELDS: [&str; 6] = ["time", "decision_id", "duration_us", "src", "dest_addr", "previous"];
+const UNIQUE_FIELDS: [&str; 7] =
+    ["time", "decision_id", "sent_after_us", "duration_us", "src", "dest_addr", "previous"];
 /// Headers that each hop writes for itself, in a case of its choice.
 const FRAMING_HEADERS: [&str; 3] = ["content-length", "transfer-encoding", "trailer"];
 
@@ -314,9 +315,16 @@ fn read_response(input: &mut &[u8], kind: RequestKind) -> Option<Message> {
 
     if let Some(id) = header(&head, "x-nova-decision-id") {
         message.fields.retain(|field| !field.contains(&id) && !field.starts_with("content-length:"));
-        message.body = message.body.map(|body| body.replace(&id, "ID"));
+        message.body = message.body.map(|body| without_log_path(&body.replace(&id, "ID")));
     }
     Some(message)
+}
+
+/// Removes the directory from the `nova why --log` advice in a response, since each node has its own.
+fn without_log_path(body: &str) -> String {
+    let Some((before, rest)) = body.split_once("--log ") else { return body.to_owned() };
+    let after = rest.split_once("audit.jsonl").map_or(rest, |(_, after)| after);
+    format!("{before}--log {after}")
 }
 
 /// Removes from a field line what may differ between the paths or the nodes.

@@ -29,3 +29,7 @@ pub use rotation::rotations;
 pub use search::{LogTail, find};
 pub use unordered::verify_unordered;
 pub use writer::LogDescription;
+
+/// The directories below which the daemons of a platform's node log by default: those of the package, and dedicated
+/// supervisors.
+pub const NODE_LOG_DIRS: [&str; 2] = ["/var/log/nova", "/var/lib/nova-dedicated"];

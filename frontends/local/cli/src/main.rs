@@ -87,7 +87,7 @@ enum Command {
     Rm(lifecycle::RmArgs),
     /// Watch request rates, latency and denials
     ///
-    /// Figures cover the last minute. Select a denial with the arrow keys, then press w to explain it or a to allow
+    /// Figures cover the last minute. Select a denial with the arrow keys, then press w to explain it or, on the local node, a to allow
     /// it. Press q to quit.
     Top(observe::TopArgs),
     /// List network and syscall decisions
@@ -170,6 +170,9 @@ fn execute(command: Command) -> anyhow::Result<ExitCode> {
         // These need no local node, and keep the user's `PATH` for kubectl and its plugins.
         Command::Observe(args) if args.cluster.is_selected() => observe::observe_cluster(&args)?,
         Command::Why(args) if args.cluster.is_selected() => observe::why_in_cluster(&args)?,
+        Command::Observe(args) if let Some(files) = args.logs.select()? => observe::observe_files(&files, args)?,
+        Command::Why(args) if let Some(files) = args.files()? => observe::why_in_files(&files, &args)?,
+        Command::Top(args) if let Some(files) = args.logs.select()? => observe::top_of_files(files, &args)?,
         Command::Allow(args) if args.cluster.is_selected() => observe::allow_in_cluster(&args)?,
         Command::Suggest(args) if args.is_for_cluster() => observe::suggest_in_cluster(&args)?,
         Command::Profile(profile::ProfileCommand::Propose(args)) => observe::propose_profile(&args)?,

@@ -21,7 +21,7 @@ use nova_local_api::{Error, ErrorCode, Workload};
 use nova_model::LoopbackMap;
 use nova_proto::container::HOST_ALIAS;
 use nova_supervisor_config::file::{ConfigFile, IdentitySourceKind, ProxyEntry, RouteMode, Subnets};
-use nova_supervisor_config::{FakeIpPolicy, Mode};
+use nova_supervisor_config::{Deployment, FakeIpPolicy, Mode};
 use nova_syscall_config::file::{ConfigFile as SyscallConfigFile, Mode as SyscallMode};
 use serde::{Deserialize, Serialize};
 
@@ -165,7 +165,7 @@ fn supervisor(home: &Home, allocation: &Allocation, dedicated: Option<&str>) -> 
     config.node.mode = Some(Mode::Production);
     config.node.uid = Role::Supervisor.default_user();
     config.node.gid = config.node.uid;
-    config.node.local = Some(true);
+    config.node.deployment = Some(Deployment::Local);
     config.node.run_dir = Some(node.join("shared/run"));
 
     config.endpoints.control = Some(node.join("control/agent.sock"));

@@ -17,7 +17,7 @@ use nova_daemon::config::file::{AdminSection, DurationValue, FilesSection, Metri
 use nova_proto::ids::SpiffeId;
 use serde::{Deserialize, Serialize};
 
-use crate::{DnsSource, FakeIpPolicy, Mode};
+use crate::{Deployment, DnsSource, FakeIpPolicy, Mode};
 
 /// The contents of `supervisor.toml`, without defaults or validation.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -79,7 +79,7 @@ pub struct NodeSection {
     pub instance: Option<String>,
     pub dedicated: Option<String>,
     pub workers: Option<u32>,
-    pub local: Option<bool>,
+    pub deployment: Option<Deployment>,
     pub uid: Option<u32>,
     pub gid: Option<u32>,
     pub run_dir: Option<PathBuf>,

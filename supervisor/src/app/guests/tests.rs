@@ -5,7 +5,7 @@ use std::os::fd::OwnedFd;
 use std::rc::Rc;
 
 use nova_daemon::net::unix::UnixStream;
-use nova_supervisor_config::{AuditConfig, Mode, NodeConfig};
+use nova_supervisor_config::{AuditConfig, Deployment, Mode, NodeConfig};
 use socket2::{Domain, Socket, Type};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -60,7 +60,7 @@ impl Fixture {
             dedicated: None,
             workers: 1,
             run_as: None,
-            is_local: false,
+            deployment: Deployment::Platform,
         };
 
         Self {

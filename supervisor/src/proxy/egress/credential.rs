@@ -24,7 +24,7 @@ use crate::proxy::copy::ForwardRequest;
 const PLACEHOLDER_MESSAGE: &str = "the request has a secret's placeholder that is not replaced for this host, or not \
     in this header or parameter; if the app has saved the placeholder, check that the workload still has that secret";
 const OTHER_RULE_MESSAGE: &str = "the request has a secret's placeholder, but no rule allows this request or tool with \
-    that secret; send it without the placeholder, or pass the decision id to nova allow";
+    that secret; send it without the placeholder, or have a rule allow it";
 const PLAINTEXT_MESSAGE: &str =
     "the request has a secret's placeholder, but secrets are sent only over TLS; use https://";
 

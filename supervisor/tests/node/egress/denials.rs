@@ -33,10 +33,18 @@ fn returns_problem_details() {
         assert!(call.starts_with("DELETE ") && call.ends_with("/v1/orders/1"), "{problem}");
         assert_eq!(
             problem["explain"],
-            format!("nova why {id} (add --namespace on Kubernetes), or nova-supervisor replay {id}"),
+            format!(
+                "nova why --log '{}' {id}  # on this workload's node",
+                fixture.node.dir.path().join("audit.jsonl").display()
+            ),
             "{problem}"
         );
-        assert!(problem["detail"].as_str().is_some_and(|text| text.contains("ask the policy owner")), "{problem}");
+        assert!(
+            problem["detail"]
+                .as_str()
+                .is_some_and(|text| text.contains("ask the policy owner") && !text.contains("nova allow")),
+            "{problem}"
+        );
         fixture.node.wait_for_record(|record| record["decision_id"] == *id);
     }
 }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use nova_supervisor_config::file::{ConfigFile, HostServiceEntry, IdentitySourceKind, RouteMode, SectionName};
-use nova_supervisor_config::{DnsSource, Mode, PartialConfig};
+use nova_supervisor_config::{Deployment, DnsSource, Mode, PartialConfig};
 
 use crate::context::{ClusterDns, HostService, Options};
 use crate::files;
@@ -77,6 +77,7 @@ fn common(options: &Options, dns: &ClusterDns) -> ConfigFile {
     let mut config = ConfigFile::default();
     config.node.id = Some(options.node.clone());
     config.node.mode = Some(Mode::Production);
+    config.node.deployment = Some(Deployment::Kubernetes);
     config.policy.keys = Some(secret("keys.json"));
     config.guests.root = Some(paths::GUESTS.into());
     config.guests.vsock = Some(options.kata);

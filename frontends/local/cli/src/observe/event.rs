@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 use anyhow::{Context, bail, ensure};
@@ -43,13 +44,18 @@ pub(super) struct Event {
     count: u64,
     /// The time of the latest call.
     time: String,
+    /// The log in which a search has found it.
+    log: Option<PathBuf>,
 }
 
 impl Event {
     /// Parses a line of any kind. Returns `None` if it is damaged.
     pub(super) fn from_line(line: &str) -> Option<Self> {
         let record = Record::parse(line).ok()?;
-        Some(Self { line: line.to_owned(), count: record.count(), time: record.time().to_owned(), record })
+
+        // A forged count must not overflow the sums.
+        let count = record.count().min(u32::MAX.into());
+        Some(Self { line: line.to_owned(), count, time: record.time().to_owned(), record, log: None })
     }
 
     /// Parses a line. Returns `None` unless it reports a decision that no other record reports.
@@ -88,7 +94,7 @@ impl Event {
         for log in logs {
             log.history(|line| {
                 if let Some((full, event)) = Self::parse_matching(line, id, is_full) {
-                    found.entry(full.to_owned()).or_insert(event);
+                    found.entry(full.to_owned()).or_insert(event.found_in(log));
                 }
 
                 if found.len() >= max_matches { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
@@ -159,7 +165,7 @@ impl Event {
                     && let Some(event) = Self::parse(line)
                     && predicate(&event)
                 {
-                    found.push(event);
+                    found.push(event.found_in(log));
                     return ControlFlow::Break(());
                 }
 
@@ -168,6 +174,20 @@ impl Event {
         }
 
         Ok(found.into_iter().max_by(|a, b| a.time().cmp(b.time())))
+    }
+
+    fn found_in(self, log: &LogReader) -> Self {
+        Self { log: Some(log.path().to_owned()), ..self }
+    }
+
+    /// Returns the path of the log in which a search has found the record.
+    pub(super) fn log(&self) -> Option<&Path> {
+        self.log.as_deref()
+    }
+
+    /// Returns the workload as `tenant/name`.
+    pub(super) fn workload_key(&self) -> String {
+        format!("{}/{}", self.tenant(), self.workload())
     }
 
     pub(super) fn record(&self) -> &Record {
@@ -358,6 +378,8 @@ impl Event {
         }
         if !self.has_plain_reason() {
             suffix += &format!(" ({})", escape(self.reason_label()));
+        } else if let Some(status) = self.server_error() {
+            suffix += &format!(" ({status})");
         }
 
         let [before, name, mut after] = self.call_parts();
@@ -389,6 +411,16 @@ impl Event {
     }
 
     /// Returns whether the verdict already conveys the reason.
+    /// Returns the status with which the server reported an error of its own.
+    pub(super) fn server_error(&self) -> Option<String> {
+        let record = self.network();
+        match (self.outcome(), record.status, record.grpc_status) {
+            (Outcome::Allowed, _, Some(status @ 1..)) => Some(format!("gRPC status {status}")),
+            (Outcome::Allowed, Some(status @ 500..), _) => Some(format!("status {status}")),
+            _ => None,
+        }
+    }
+
     fn has_plain_reason(&self) -> bool {
         match self.syscall() {
             Some(event) => matches!(event.reason.known(), Some(SyscallReason::Listed | SyscallReason::Recorded)),

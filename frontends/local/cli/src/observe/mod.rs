@@ -3,11 +3,13 @@
 mod allow;
 mod cluster;
 mod event;
+mod files;
 mod log;
 mod manifest;
 mod mcp;
 mod notices;
 mod peer;
+mod platform;
 mod proposal;
 mod remedy;
 mod suggest;
@@ -21,6 +23,7 @@ use std::ops::ControlFlow;
 use std::thread;
 use std::time::Duration;
 
+use anyhow::ensure;
 use nova_audit::{Code, Field, Outcome, Verdict};
 use nova_daemon::audit::LogReader;
 use nova_local::home::Home;
@@ -29,21 +32,25 @@ use nova_local::records;
 pub(crate) use self::allow::{AllowArgs, allow, allow_in_cluster};
 use self::cluster::{ClusterArgs, ClusterLog};
 use self::event::{Event, may_be_failure};
+use self::files::{LogArgs, LogFiles};
 pub(crate) use self::notices::DenialNotices;
 pub(crate) use self::peer::PeerFailures;
+pub(crate) use self::platform::why_in_files;
 pub(crate) use self::suggest::{ProposeArgs, SuggestArgs, propose_profile, suggest, suggest_in_cluster};
 pub(crate) use self::summary::print_summary;
-pub(crate) use self::top::{TopArgs, top};
+pub(crate) use self::top::{TopArgs, top, top_of_files};
 pub(crate) use self::why::{WhyArgs, why, why_in_cluster};
 use crate::output::{self, MIN_WIDTH, escape};
 
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
 const CLUSTER_FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
+const FILES_FOLLOW_INTERVAL: Duration = Duration::from_millis(500);
+const LOG_CONFLICT: &str = "--log reads files, so remove the options for Kubernetes";
 const NAME_WIDTH: usize = 14;
 
 #[derive(clap::Args)]
 pub(crate) struct ObserveArgs {
-    /// Show only this workload
+    /// Show only this workload, as NAME or TENANT/NAME
     name: Option<String>,
     /// Show only calls that were denied, or that failed before a response
     #[arg(long)]
@@ -58,7 +65,12 @@ pub(crate) struct ObserveArgs {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
+    pub(crate) logs: LogArgs,
+    #[command(flatten)]
     pub(crate) cluster: ClusterArgs,
+    /// Whether the logs are those of a platform, where the other end of a call may be on any node and in any tenant.
+    #[arg(skip)]
+    is_platform: bool,
 }
 
 /// `nova observe`.
@@ -76,33 +88,53 @@ pub(crate) fn observe(home: &Home, mut args: ObserveArgs) -> anyhow::Result<()> 
         output::note(&format!("nova: records from before {time} UTC have been deleted"));
     }
 
-    print_logs(logs, &args, |logs| {
+    print_events(args.history(&logs)?, logs, &args, |logs| {
         thread::sleep(FOLLOW_INTERVAL);
         log::open_added(home, logs);
         Ok(())
     })
 }
 
+/// `nova observe` on a platform's node, or with `--log`.
+pub(crate) fn observe_files(files: &LogFiles, mut args: ObserveArgs) -> anyhow::Result<()> {
+    args.is_platform = true;
+
+    let logs = files.open()?;
+    let events = args.history(&logs)?;
+    if events.is_empty() && args.tail > 0 {
+        output::note(&format!("nova: no matching decisions in {}", files.describe()));
+    }
+
+    print_events(events, logs, &args, |logs| {
+        thread::sleep(FILES_FOLLOW_INTERVAL);
+        files.open_added(logs);
+        Ok(())
+    })
+}
+
 /// `nova observe --cluster`.
 pub(crate) fn observe_cluster(args: &ObserveArgs) -> anyhow::Result<()> {
+    ensure!(!args.logs.is_set(), LOG_CONFLICT);
+
     let (mut copy, log) = ClusterLog::open(&args.cluster)?;
     if !args.denied && !args.json && !args.cluster.has_allowed_calls() {
         output::note("Showing denied and failed calls. For allowed ones too, add --audit-logs.");
     }
 
-    print_logs(vec![log], args, |_| {
+    let logs = vec![log];
+    print_events(args.history(&logs)?, logs, args, |_| {
         thread::sleep(CLUSTER_FOLLOW_INTERVAL);
         copy.refresh()
     })
 }
 
-/// Prints the history of `logs`, and with `--follow` their new records each time that `wait` returns.
-fn print_logs(
+/// Prints `events`, and with `--follow` the new records of `logs` each time that `wait` returns.
+fn print_events(
+    mut events: Vec<Event>,
     mut logs: Vec<LogReader>,
     args: &ObserveArgs,
     mut wait: impl FnMut(&mut Vec<LogReader>) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut events = args.history(&logs)?;
     let mut text = if args.json { String::new() } else { columns("ID", "UTC", "WORKLOAD", "RESULT") + "CALL\n" };
     loop {
         events.sort_by(|a, b| a.time().cmp(b.time()));
@@ -121,7 +153,7 @@ fn print_logs(
         for log in &mut logs {
             log.poll(|line| events.extend(args.select(line)))?;
         }
-        drop_repeated_failures(&mut events);
+        args.drop_repeated_failures(&mut events);
     }
 }
 
@@ -129,8 +161,8 @@ impl ObserveArgs {
     fn format(&self, event: &Event) -> String {
         if self.json {
             json_line(event)
-        } else if self.cluster.is_all_namespaces() {
-            line_with_name(event, &format!("{}/{}", event.tenant(), event.workload()))
+        } else if self.cluster.is_all_namespaces() || self.is_platform {
+            line_with_name(event, &event.workload_key())
         } else {
             line(event)
         }
@@ -146,16 +178,16 @@ impl ObserveArgs {
             })?;
         }
 
-        drop_repeated_failures(&mut events);
+        self.drop_repeated_failures(&mut events);
         events.reverse();
         events.sort_by(|a, b| a.time().cmp(b.time()));
         Ok(events.split_off(events.len().saturating_sub(self.tail)))
     }
 
     fn select(&self, line: &str) -> Option<Event> {
-        if let Some(name) = self.name.as_deref()
-            && Field::Workload.peek(line) != Some(name)
-        {
+        let qualified = self.name.as_deref().and_then(|name| name.split_once('/'));
+        let name = qualified.map(|(_, name)| name).or(self.name.as_deref());
+        if name.is_some() && Field::Workload.peek(line) != name {
             return None;
         }
         if self.denied && !may_be_failure(line) {
@@ -163,21 +195,25 @@ impl ObserveArgs {
         }
 
         let event = Event::parse(line)?;
-        if self.denied && !event.is_failure() {
+        if (self.denied && !event.is_failure()) || qualified.is_some_and(|(tenant, _)| event.tenant() != tenant) {
             return None;
         }
 
         // Among all workloads, a successful call between two of them is listed as the caller's.
         let is_repeated = self.name.is_none() && event.is_from_workload() && event.outcome() == Outcome::Allowed;
-        if is_repeated { None } else { Some(event) }
+        if is_repeated && !self.is_platform { None } else { Some(event) }
     }
-}
 
-/// Removes the callee's record of a call whose caller reports a failure. `nova why` shows both.
-fn drop_repeated_failures(events: &mut Vec<Event>) {
-    let failures = events.iter().filter(|event| event.is_failure());
-    let ids: HashSet<String> = failures.map(|event| event.full_id().to_owned()).collect();
-    events.retain(|event| event.call_id().is_none_or(|id| !ids.contains(id)));
+    /// Removes the callee's record of a call whose caller reports a failure. `nova why` shows both.
+    fn drop_repeated_failures(&self, events: &mut Vec<Event>) {
+        if self.is_platform {
+            return;
+        }
+
+        let failures = events.iter().filter(|event| event.is_failure());
+        let ids: HashSet<String> = failures.map(|event| event.full_id().to_owned()).collect();
+        events.retain(|event| event.call_id().is_none_or(|id| !ids.contains(id)));
+    }
 }
 
 fn line(event: &Event) -> String {

@@ -210,6 +210,8 @@ fn call_between_workloads_is_listed_once_and_explained_from_both_ends() {
     let logs = logs_of(calls.concat());
     let listed = |name: Option<&str>| {
         let args = ObserveArgs {
+            logs: LogArgs::default(),
+            is_platform: false,
             name: name.map(Into::into),
             denied: false,
             follow: false,
@@ -282,6 +284,8 @@ fn finds_ids_in_rotated_and_compressed_logs() {
     }
 
     let args = ObserveArgs {
+        logs: LogArgs::default(),
+        is_platform: false,
         name: Some("app".into()),
         denied: true,
         follow: false,

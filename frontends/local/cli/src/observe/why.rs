@@ -1,5 +1,6 @@
 //! `nova why`.
 
+use anyhow::ensure;
 use nova_audit::{Code, Detail, Field, Outcome, Reason, SyscallReason, Verdict};
 use nova_daemon::audit::LogReader;
 use nova_engine::explain::{Forecast, ForecastVerdict, forecast};
@@ -12,9 +13,10 @@ use serde_json::json;
 
 use super::cluster::ClusterArgs;
 use super::event::Event;
-use super::log;
+use super::files::{LogArgs, LogFiles};
 use super::proposal::{Proposal, Restriction, lacks_grant, propose};
 use super::remedy::{Deployment, explanation};
+use super::{LOG_CONFLICT, log};
 use super::{manifest, mcp};
 use crate::node;
 use crate::output::{self, escape};
@@ -22,10 +24,12 @@ use crate::output::{self, escape};
 #[derive(clap::Args)]
 pub(crate) struct WhyArgs {
     /// ID from `nova observe`, a prefix of it, or an x-nova-decision-id
-    id: String,
+    pub(super) id: String,
     /// Print JSON
     #[arg(long)]
-    json: bool,
+    pub(super) json: bool,
+    #[command(flatten)]
+    logs: LogArgs,
     #[command(flatten)]
     pub(crate) cluster: ClusterArgs,
 }
@@ -46,6 +50,13 @@ struct CalleeFailure {
     cause: String,
 }
 
+impl WhyArgs {
+    /// Returns the files that have the decision, or `None` for the local node.
+    pub(crate) fn files(&self) -> anyhow::Result<Option<LogFiles>> {
+        self.logs.select_for(&self.id)
+    }
+}
+
 pub(crate) fn why(home: &Home, args: &WhyArgs) -> anyhow::Result<()> {
     let logs = log::open_flushed(home)?;
     let event = Event::find(&logs, &args.id)?;
@@ -63,6 +74,8 @@ pub(super) fn explain(home: &Home, logs: &[LogReader], event: &Event, is_json: b
 
 /// Explains a decision in a cluster. Only nodes have the bundles, so it makes no forecast.
 pub(crate) fn why_in_cluster(args: &WhyArgs) -> anyhow::Result<()> {
+    ensure!(!args.logs.is_set(), LOG_CONFLICT);
+
     let (_copy, logs, event) = args.cluster.find(&args.id)?;
     let is_denied = event.outcome() == Outcome::Denied || event.verdict() == Some(Verdict::WouldDeny);
     let outlook = match manifest::propose(&event, &logs, None) {
@@ -93,8 +106,15 @@ fn report(is_json: bool, logs: &[LogReader], event: &Event, cause: &str, outlook
         return Ok(serde_json::to_string_pretty(&report)? + "\n");
     }
 
+    let route = describe_route(event, callee.as_ref());
+    let text = format!("{}\n{cause}\n{route}{}", heading(event, event.workload()), outlook.text);
+    let flag = outlook.flag.map(|flag| format!("  {}\n", escape(&flag))).unwrap_or_default();
+    Ok(format!("{}\n{flag}", output::wrap(text.trim_end())))
+}
+
+/// Returns two lines with the outcome, the call, its time and its reason.
+pub(super) fn heading(event: &Event, workload: &str) -> String {
     let time = escape(event.time().split('.').next().unwrap_or_default()).replace('T', " ");
-    let heading = format!("{:?}: {}: {}", event.outcome(), escape(event.workload()), event.call());
 
     // A few details are sentences of advice for rule authors.
     let detail = match &event.network().detail {
@@ -103,10 +123,7 @@ fn report(is_json: bool, logs: &[LogReader], event: &Event, cause: &str, outlook
     };
     let code = [event.reason_label(), detail].map(escape).join(" ");
 
-    let route = describe_route(event, callee.as_ref());
-    let text = format!("{heading}\n  at {time} UTC ({})\n{cause}\n{route}{}", code.trim_end(), outlook.text);
-    let flag = outlook.flag.map(|flag| format!("  {}\n", escape(&flag))).unwrap_or_default();
-    Ok(format!("{}\n{flag}", output::wrap(text.trim_end())))
+    format!("{:?}: {}: {}\n  at {time} UTC ({})", event.outcome(), escape(workload), event.call(), code.trim_end())
 }
 
 /// Returns the callee's record of an outbound call, if it is in these logs.

@@ -16,6 +16,8 @@ pub(super) enum Deployment<'a> {
     /// The local node, with the record's workload if it is known.
     Local(Option<&'a Workload>),
     Cluster,
+    /// A node with any other agent, for which the shared explanations are written.
+    Platform,
 }
 
 /// Explains the recorded outcome in escaped sentences.
@@ -49,6 +51,7 @@ fn explain_network(event: &Event, deployment: Deployment<'_>) -> String {
     match (record.reason.known(), deployment) {
         (Some(reason), Deployment::Local(_)) => local::network(record, reason, cause),
         (Some(reason), Deployment::Cluster) => cluster::network(record, reason, cause, &port),
+        (Some(_), Deployment::Platform) => cause,
         (None, _) => explain_unknown(cause, deployment),
     }
 }
@@ -58,6 +61,7 @@ fn explain_syscall(event: &SyscallEvent, deployment: Deployment<'_>) -> String {
     match (event.reason.known(), deployment) {
         (Some(reason), Deployment::Local(_)) => local::syscall(reason, cause),
         (Some(reason), Deployment::Cluster) => cluster::syscall(reason, cause),
+        (Some(_), Deployment::Platform) => cause,
         (None, _) => explain_unknown(cause, deployment),
     }
 }
@@ -66,7 +70,7 @@ fn explain_syscall(event: &SyscallEvent, deployment: Deployment<'_>) -> String {
 fn explain_unknown(cause: String, deployment: Deployment<'_>) -> String {
     match deployment {
         Deployment::Local(_) => format!("{cause} `nova doctor` checks the node."),
-        Deployment::Cluster => cause,
+        Deployment::Cluster | Deployment::Platform => cause,
     }
 }
 

@@ -12,10 +12,14 @@ use crate::observe::event::Event;
 /// The period that rates, percentiles and counts cover, in seconds.
 pub(super) const WINDOW_SECS: u64 = 60;
 pub(super) const MAX_DENIALS: usize = 200;
+/// Maximum workloads that are taken from records, whose node chooses their names.
+const MAX_WORKLOADS: usize = 10_000;
 
 #[derive(Default)]
 pub(super) struct Model {
-    /// By pod UID, then by Unix second. Records of other pods are not counted.
+    /// Whether the records are a platform's, whose workloads are known only from them.
+    is_platform: bool,
+    /// By pod UID, then by Unix second. Records of other pods are not counted. On a platform, by `tenant/name`.
     traffic: BTreeMap<String, BTreeMap<u64, Bucket>>,
     /// Newest first. A repeated call keeps its place.
     pub(super) denials: VecDeque<Denial>,
@@ -56,6 +60,19 @@ pub(super) struct Stats {
 }
 
 impl Model {
+    pub(super) fn for_platform() -> Self {
+        Self { is_platform: true, ..Self::default() }
+    }
+
+    /// Forgets the traffic that has left the window, and returns the workloads that still have some.
+    pub(super) fn active_workloads(&mut self, now: u64) -> Vec<String> {
+        self.traffic.retain(|_, buckets| {
+            buckets.retain(|second, _| is_recent(*second, now));
+            !buckets.is_empty()
+        });
+        self.traffic.keys().cloned().collect()
+    }
+
     /// Sets the pods to count traffic for, and forgets the traffic that has left the window.
     pub(super) fn track<'a>(&mut self, pods: impl Iterator<Item = &'a str>, now: u64) {
         let mut old = std::mem::take(&mut self.traffic);
@@ -72,7 +89,12 @@ impl Model {
         if !is_recent(second, now) {
             return;
         }
-        let Some(buckets) = self.traffic.get_mut(event.pod_uid()) else { return };
+
+        let key = if self.is_platform { event.workload_key() } else { event.pod_uid().to_owned() };
+        if self.is_platform && self.traffic.len() < MAX_WORKLOADS {
+            self.traffic.entry(key.clone()).or_default();
+        }
+        let Some(buckets) = self.traffic.get_mut(&key) else { return };
 
         let bucket = buckets.entry(second).or_default();
         bucket.requests.add(event.network(), event.count());
@@ -100,8 +122,8 @@ impl Model {
 
     /// Lists a record if it is a failure. One from the history is added at the end, if there is room.
     pub(super) fn list(&mut self, event: Event, is_history: bool) {
-        // The caller has a record of the same call.
-        if !event.is_failure() || event.call_id().is_some() {
+        // The caller has a record of the same call, which on a platform may be on another node.
+        if !event.is_failure() || (event.call_id().is_some() && !self.is_platform) {
             return;
         }
 
@@ -123,6 +145,11 @@ impl Model {
             }
         } else if self.denials.len() < MAX_DENIALS {
             self.denials.push_back(Denial { key, event });
+        } else if let Some(oldest) = self.denials.iter_mut().min_by(|a, b| a.event.time().cmp(b.event.time()))
+            && oldest.event.time() < event.time()
+        {
+            // Logs are read one after the other, and the first must not take all the room.
+            *oldest = Denial { key, event };
         }
     }
 

@@ -9,7 +9,7 @@ use ratatui::text::Line;
 use ratatui::widgets::{List, ListState, Paragraph};
 
 use super::model::{WINDOW_SECS, unix_second};
-use super::{Dialog, Row, Top};
+use super::{Dialog, Row, Source, Top};
 use crate::observe::event::Event;
 use crate::output::{self, escape, truncate};
 use crate::ps;
@@ -17,6 +17,7 @@ use crate::ps;
 const MIN_WIDTH: u16 = 40;
 const MIN_HEIGHT: u16 = 8;
 const NAME_WIDTH: usize = 14;
+const STATUS_WIDTH: usize = 12;
 
 pub(super) fn draw(frame: &mut Frame<'_>, top: &mut Top) {
     let area = frame.area();
@@ -31,7 +32,8 @@ pub(super) fn draw(frame: &mut Frame<'_>, top: &mut Top) {
         Layout::vertical([Constraint::Length(1), Constraint::Fill(1), Constraint::Length(1)]).areas(area);
     let node = if top.is_node_running { "" } else { "   the node is not running" };
     let plural = if top.rows.len() == 1 { "" } else { "s" };
-    let summary = format!("   {} workload{plural}   last {WINDOW_SECS} s", top.rows.len());
+    let window = top.past_end().map_or(format!("last {WINDOW_SECS} s"), |end| format!("{WINDOW_SECS} s until {end}"));
+    let summary = format!("   {} workload{plural}   {window}", top.rows.len());
     frame.render_widget(Line::from(vec!["nova top".bold(), node.red(), summary.into()]), title);
 
     let help: &[_] = match &mut top.dialog {
@@ -45,7 +47,12 @@ pub(super) fn draw(frame: &mut Frame<'_>, top: &mut Top) {
         }
         None => {
             draw_tables(frame, body, top);
-            &[("q", "quit"), ("w", "why"), ("a", "allow"), ("Up/Down", "select"), ("Esc", "follow newest")]
+            match top.source {
+                Source::Local(_) => {
+                    &[("q", "quit"), ("w", "why"), ("a", "allow"), ("Up/Down", "select"), ("Esc", "follow newest")]
+                }
+                Source::Files(_) => &[("q", "quit"), ("w", "why"), ("Up/Down", "select"), ("Esc", "follow newest")],
+            }
         }
     };
 
@@ -56,7 +63,8 @@ pub(super) fn draw(frame: &mut Frame<'_>, top: &mut Top) {
 fn draw_tables(frame: &mut Frame<'_>, area: Rect, top: &Top) {
     let width = usize::from(area.width);
     let header = |text: String| Line::from(format!("{text:width$}").reversed());
-    let columns = ["WORKLOAD", "STATUS", "IN/S", "OK", "OUT/S", "OK", "P50", "P99", "DENIED", "FAILED"];
+    let status = if matches!(top.source, Source::Local(_)) { "STATUS" } else { "" };
+    let columns = ["WORKLOAD", status, "IN/S", "OK", "OUT/S", "OK", "P50", "P99", "DENIED", "FAILED"];
     let mut lines = vec![header(workload_columns(columns))];
 
     let room = usize::from(area.height / 2) - 1;
@@ -79,15 +87,16 @@ fn draw_tables(frame: &mut Frame<'_>, area: Rect, top: &Top) {
 
     let selected = top.model.selected_index();
     let denials = top.model.denials.iter().enumerate();
-    let denials = denials.map(|(index, denial)| denial_line(&denial.event, selected == Some(index), width));
+    let denials = denials
+        .map(|(index, denial)| denial_line(&denial.event, &top.name_of(&denial.event), selected == Some(index), width));
     frame.render_stateful_widget(List::new(denials), list, &mut ListState::default().with_selected(selected));
 }
 
 fn workload_line(Row { name, state, stats }: &Row) -> Line<'static> {
     let rate = |rate: f64| format!("{rate:.0$}", if rate < 100.0 { 1 } else { 0 });
     let cells = [
-        truncate(&escape(name), NAME_WIDTH),
-        format_state(state),
+        truncate(&escape(name), if state.is_some() { NAME_WIDTH } else { NAME_WIDTH + STATUS_WIDTH }),
+        state.as_ref().map(format_state).unwrap_or_default(),
         rate(stats.inbound_per_s),
         format_percent(stats.inbound_success_percent),
         rate(stats.outbound_per_s),
@@ -132,14 +141,17 @@ fn format_duration(micros: Option<u64>) -> String {
 fn workload_columns(cells: [&str; 10]) -> String {
     let [name, status, inbound, inbound_ok, outbound, outbound_ok, p50, p99, denied, failed] = cells;
     let rates = format!("{inbound:>5} {inbound_ok:>4} {outbound:>5} {outbound_ok:>4}");
-    format!("  {name:NAME_WIDTH$} {status:12} {rates} {p50:>6} {p99:>6} {denied:>6} {failed:>6}")
+
+    // Without a status, the name may take its column.
+    let workload = format!("{name:NAME_WIDTH$} {status}");
+    let width = NAME_WIDTH + 1 + STATUS_WIDTH;
+    format!("  {workload:width$} {rates} {p50:>6} {p99:>6} {denied:>6} {failed:>6}")
 }
 
-fn denial_line(event: &Event, is_selected: bool, width: usize) -> Line<'static> {
+fn denial_line(event: &Event, name: &str, is_selected: bool, width: usize) -> Line<'static> {
     let age = output::age(unix_second(event.time()) * 1000);
     let is_denied = event.outcome() == Outcome::Denied;
-    let mut start =
-        denial_columns(&event.id(), &age, &escape(event.workload()), if is_denied { "deny" } else { "error" });
+    let mut start = denial_columns(&event.id(), &age, &escape(name), if is_denied { "deny" } else { "error" });
     let call = event.brief(width.saturating_sub(start.len()));
 
     start.replace_range(..1, if is_selected { ">" } else { " " });
