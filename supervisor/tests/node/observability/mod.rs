@@ -179,7 +179,8 @@ fn check_rules(stack: &Stack) {
 /// Runs the commands of the runbook and the monitoring guide on the failing node. Each must print something.
 fn run_documented_commands(stack: &Stack) {
     /// Commands that need a cluster, systemd, the node agent or a local node, or that the stack has already run.
-    const LEFT_OUT: [&str; 9] = [
+    const LEFT_OUT: [&str; 10] = [
+        "nova-policy ",
         "kubectl ",
         "journalctl ",
         "nova-agent ",

@@ -112,7 +112,8 @@ impl Stack {
             format!("{name}() (cd '{dir}'; [ $1 = check ] || set -- \"$@\" --socket {socket}; '{program}' \"$@\")\n")
         });
 
-        let script = script.replace("localhost:9090", &self.prometheus);
+        let nova = format!("nova() ('{}' \"$@\" --log . --json)\n", workspace_binary("nova").display());
+        let script = nova + &script.replace("localhost:9090", &self.prometheus);
 
         let mut bash = Command::new("bash");
         bash.args(["-eo", "pipefail", "-c", &(functions.concat() + &script)]).current_dir(self.node.dir.path());

@@ -19,7 +19,7 @@ use super::load::Load;
 pub(super) const NODES: [u8; 2] = [1, 2];
 /// The router's address, at which it also serves DNS.
 pub(super) const ROUTER: &str = "10.0.0.53";
-const TRUST_DOMAIN: &str = "prod.test";
+pub(super) const TRUST_DOMAIN: &str = "prod.test";
 const PORTS: [(&str, u16); 3] = [("http", 8080), ("grpc", 9090), ("tcp", 7000)];
 
 /// The source of the addresses of other nodes' workloads.
@@ -60,6 +60,7 @@ pub(super) const CLIENT: Pod = Pod { workload: "client", name: "client", node: 1
 
 pub(super) struct Cluster {
     dir: tempfile::TempDir,
+    pub(super) ca: DevCa,
     discovery: Discovery,
     controller: Option<KillOnDrop>,
     dns: Option<KillOnDrop>,
@@ -71,10 +72,11 @@ impl Cluster {
     /// Starts the client and `pods`, and waits until all are serving. Needs private network, mount and PID namespaces.
     pub(super) fn start(discovery: Discovery, pods: &[Pod]) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut cluster = Self { dir, discovery, controller: None, dns: None, apps: Vec::new(), agents: Vec::new() };
-        create_network();
         let ca = DevCa::generate().unwrap();
-        NODES.iter().for_each(|node| cluster.configure_node(*node, &ca, pods));
+        let mut cluster =
+            Self { dir, ca, discovery, controller: None, dns: None, apps: Vec::new(), agents: Vec::new() };
+        create_network();
+        NODES.iter().for_each(|node| cluster.configure_node(*node, &cluster.ca, pods));
         cluster.place(pods);
         cluster.write_rules(&[]);
         cluster.policy("keygen --key-id k1 --output key.pem --public keys.json");
@@ -161,9 +163,13 @@ impl Cluster {
         wait_until("the new bundle is active", || revision() != previous);
     }
 
+    pub(super) fn stop_controller(&mut self) {
+        self.controller = None;
+    }
+
     /// Stops the controller and gives `node` a bundle without rules.
     pub(super) fn revoke_all_on(&mut self, node: u8) {
-        self.controller = None;
+        self.stop_controller();
         let previous = self.query(node, "policy")["revision"].clone();
         self.write("none.yaml", "rules: []");
 
@@ -235,7 +241,7 @@ impl Cluster {
         self.dir.path().join(name)
     }
 
-    fn write(&self, name: &str, text: &str) {
+    pub(super) fn write(&self, name: &str, text: &str) {
         let path = self.path(name);
         let temporary = self.path("temporary");
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -324,7 +330,7 @@ pub(super) fn on_node(node: u8) -> Command {
 }
 
 /// Waits for the guest of `pod`, and returns a command prefix that enters its network namespace.
-fn in_guest(pod: &str) -> Command {
+pub(super) fn in_guest(pod: &str) -> Command {
     let marker = format!("POD={pod}");
     let process = wait_for(&format!("the guest of {pod} starts"), || {
         std::thread::sleep(Duration::from_millis(50));

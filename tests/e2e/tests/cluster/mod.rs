@@ -2,6 +2,7 @@
 //! one at a time and enforces their recovery times.
 
 mod fixture;
+mod incidents;
 mod load;
 
 use std::collections::BTreeSet;
