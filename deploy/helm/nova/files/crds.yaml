@@ -161,7 +161,7 @@ spec:
                         nullable: true
                         type: string
                       grant:
-                        description: client_credentials, jwt_bearer or token_exchange.
+                        description: client_credentials, jwt_spiffe, jwt_bearer or token_exchange.
                         nullable: true
                         type: string
                       resource:

@@ -120,7 +120,7 @@ fn one_or_many(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
 fn token(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
     let endpoint = json!({
         "url": text("HTTPS URL, without a query."),
-        "grant": text("client_credentials, jwt_bearer or token_exchange."),
+        "grant": text("client_credentials, jwt_spiffe, jwt_bearer or token_exchange."),
         "client_id": text("The client_id parameter."),
         "scope": text("The scope parameter."),
         "audience": text("The audience parameter."),

@@ -13,8 +13,9 @@ pub(super) const KEYS: [&str; 2] = ["audience", "endpoint"];
 /// Valid keys of `token.endpoint`.
 pub(super) const ENDPOINT_KEYS: [&str; 9] =
     ["url", "grant", "client_id", "scope", "audience", "resource", "ca", "addresses", "via"];
-const GRANTS: [(&str, GrantType); 3] = [
+const GRANTS: [(&str, GrantType); 4] = [
     ("client_credentials", GrantType::ClientCredentials),
+    ("jwt_spiffe", GrantType::JwtSpiffe),
     ("jwt_bearer", GrantType::JwtBearer),
     ("token_exchange", GrantType::TokenExchange),
 ];

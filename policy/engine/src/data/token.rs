@@ -60,6 +60,8 @@ pub struct TokenEndpoint {
 pub enum GrantType {
     /// The client assertion of a client credentials grant (RFC 7523, section 2.2).
     ClientCredentials,
+    /// The same with the assertion type `jwt-spiffe` (draft-ietf-oauth-spiffe-client-auth, section 3.1).
+    JwtSpiffe,
     /// The authorization grant (RFC 7523, section 2.1).
     JwtBearer,
     /// The subject token of a token exchange (RFC 8693).

@@ -106,6 +106,12 @@ fn grant_parameters(grant: GrantType, assertion: &str) -> Vec<(&'static str, &st
             ("client_assertion_type", "urn:ietf:params:oauth:client-assertion-type:jwt-bearer"),
             ("client_assertion", assertion),
         ],
+        // draft-ietf-oauth-spiffe-client-auth, section 3.1.
+        GrantType::JwtSpiffe => vec![
+            ("grant_type", "client_credentials"),
+            ("client_assertion_type", "urn:ietf:params:oauth:client-assertion-type:jwt-spiffe"),
+            ("client_assertion", assertion),
+        ],
         // RFC 7523, section 2.1.
         GrantType::JwtBearer => {
             vec![("grant_type", "urn:ietf:params:oauth:grant-type:jwt-bearer"), ("assertion", assertion)]
