@@ -7,8 +7,8 @@
 //! ```
 //!
 //! Values are kept in dedicated memory and read only by `forms`, `sigv4` and `echo`. They implement neither `Debug` nor
-//! `Display`, and no error in this module quotes a file or a response. This module grants nothing: the policy decision
-//! selects the credential for each request.
+//! `Display`, and no error message in this module quotes a file or a response. This module grants nothing: the policy
+//! decision selects the credential for each request.
 //!
 //! Each `CredentialSource` is a submodule that refreshes its own values and is constructed in [`Credentials::open`].
 
@@ -46,13 +46,13 @@ use crate::policy::active::PolicyCell;
 
 pub use self::directory::CredentialDirError;
 use self::directory::DirectorySource;
-pub use self::echo::{EchoError, EchoScanner, Secret};
+pub use self::echo::{EchoError, EchoScanner, Redactor, Secret};
 pub use self::error::InjectionError;
 pub use self::filter::{CredentialFilter, CredentialLocation};
 pub use self::forms::{BodyAction, GrantedCredential, Injection};
 pub use self::placeholder::{PREFIX, find_in_head, first_name};
+pub use self::token::{ErrorDescription, Token, TokenError, parse_token_response};
 pub(crate) use self::token::{PendingFetch, TokenCache, TokenTerms, token_request};
-pub use self::token::{Token, TokenError, parse_token_response};
 pub use self::value::{CredentialValue, InvalidCredentialError};
 use self::vault::VaultSource;
 

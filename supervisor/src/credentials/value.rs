@@ -151,8 +151,13 @@ impl CredentialValue {
             return certificate.is_locked;
         }
 
+        self.secrets().all(SecretBytes::is_locked)
+    }
+
+    /// Returns the text, the secret access key and the session token, as far as the value has them.
+    pub(super) fn secrets(&self) -> impl Iterator<Item = &SecretBytes> {
         let keys = self.keys.iter().flat_map(|keys| [Some(&keys.secret), keys.session.as_ref()]);
-        keys.chain([self.text.as_ref()]).flatten().all(SecretBytes::is_locked)
+        keys.chain([self.text.as_ref()]).flatten()
     }
 }
 

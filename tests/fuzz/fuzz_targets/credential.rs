@@ -9,7 +9,8 @@ use http::{HeaderName, HeaderValue, Request, StatusCode};
 use libfuzzer_sys::fuzz_target;
 use nova_engine::data::{BodyKind, CredentialForm, InjectionPoints};
 use nova_supervisor::credentials::{
-    BodyAction, Credential, CredentialFilter, CredentialLocation, Injection, find_in_head, parse_token_response,
+    BodyAction, Credential, CredentialFilter, CredentialLocation, Injection, Redactor, find_in_head,
+    parse_token_response,
 };
 
 /// Contains no placeholder itself, so any placeholder found after injection was missed.
@@ -17,8 +18,9 @@ const TEXT: &str = "user:s3cr3t \"&=%";
 const KEYS: &str = r#"{"access_key_id": "AK", "secret_access_key": "s3cr3t"}"#;
 
 fuzz_target!(|data: &[u8]| {
-    drop(parse_token_response(StatusCode::OK, data));
-    assert!(parse_token_response(StatusCode::BAD_REQUEST, data).is_err());
+    let redactor = Redactor { assertion: TEXT, current: None };
+    drop(parse_token_response(StatusCode::OK, data, redactor));
+    assert!(parse_token_response(StatusCode::BAD_REQUEST, data, redactor).is_err());
 
     let Some((head, body)) = parse(data) else { return };
     for form in forms() {

@@ -3,6 +3,7 @@
 //!
 //! The secret is searched for verbatim, in base64 and in hex, both in the raw response and after unescaping it.
 
+mod redact;
 mod search;
 mod unescape;
 
@@ -12,6 +13,7 @@ use memchr::memmem;
 use nova_engine::data::CredentialForm;
 use zeroize::Zeroizing;
 
+pub use self::redact::Redactor;
 pub use self::search::{EchoError, EchoScanner};
 use self::unescape::Unescaped;
 use super::Credential;

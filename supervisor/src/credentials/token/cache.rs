@@ -102,6 +102,7 @@ impl TokenCache {
         let mut problems = Vec::new();
         for (CacheKey { workload, name }, entry) in lock(&self.0).iter() {
             if let Some(error) = &entry.state.borrow().error {
+                let error = error.operator_message();
                 let message = format!("credential {name} of {workload}: failed to get a token: {error}");
                 problems.push(Problem::new(ProblemCode::CredentialInvalid, message));
             }
@@ -158,6 +159,11 @@ impl TokenEntry {
 }
 
 impl PendingFetch {
+    /// Returns the token that this fetch is to replace.
+    pub(crate) fn current_token(&self) -> Option<Arc<Credential>> {
+        self.entry.state.borrow().token.clone()
+    }
+
     pub(crate) fn finish(mut self, result: Result<Token, TokenError>) {
         self.result = Some(result);
     }
@@ -209,8 +215,9 @@ impl EntryState {
                 };
             }
             Err(error) => {
-                if self.error.as_ref().map(TokenError::detail) != Some(error.detail()) {
-                    tracing::warn!(credential = key.name, workload = %key.workload, %error, "failed to get a token");
+                if !self.error.as_ref().is_some_and(|previous| previous.has_same_cause(&error)) {
+                    let error = error.operator_message();
+                    tracing::warn!(credential = key.name, workload = %key.workload, error, "failed to get a token");
                 }
 
                 self.error = Some(error);

@@ -3,6 +3,7 @@
 //! This module does no I/O. `proxy::egress::token` fetches a token, because only a permit can dial its endpoint.
 
 mod cache;
+mod description;
 mod oauth;
 
 use std::time::{Duration, SystemTime};
@@ -12,9 +13,10 @@ use nova_audit::{DetailCode, Reason};
 use nova_identity::{JwtSvid, JwtSvidError};
 
 pub(crate) use self::cache::{PendingFetch, TokenCache, TokenTerms};
+pub use self::description::ErrorDescription;
 pub use self::oauth::parse_token_response;
 pub(crate) use self::oauth::token_request;
-use super::CredentialValue;
+use super::{CredentialValue, Redactor};
 
 /// A shorter lifetime is an error, so that a workload cannot cause a fetch with each request.
 const MIN_LIFETIME: Duration = Duration::from_secs(1);
@@ -28,7 +30,15 @@ pub struct Token {
     lifetime: Duration,
 }
 
-/// The reason a token could not be obtained. It never quotes a response, which may contain the JWT-SVID.
+/// The fields of an error response, as the server sent them. A missing one is empty.
+#[derive(Default)]
+struct ErrorResponse {
+    code: String,
+    description: String,
+}
+
+/// The reason a token could not be obtained. Its message never quotes a response, which may contain the
+/// JWT-SVID.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
     #[error("tokens require SPIRE as the node's identity source")]
@@ -42,7 +52,7 @@ pub enum TokenError {
     Redirect,
     /// An error response. `code` is a registered OAuth error code, or else the status's usual phrase.
     #[error("the token endpoint responded with {} {code}", status.as_u16())]
-    Rejected { status: StatusCode, code: &'static str },
+    Rejected { status: StatusCode, code: &'static str, description: Option<ErrorDescription> },
     #[error("the token endpoint's response is not JSON with an access_token")]
     Malformed,
     #[error("the token is not a bearer token of up to 16 KiB of visible ASCII")]
@@ -73,6 +83,28 @@ impl Token {
 }
 
 impl TokenError {
+    /// Builds the error for a response whose status is not 2xx. The workload sees its code only if `known_codes` has
+    /// it, because any other text could contain the assertion.
+    fn from_response(
+        status: StatusCode,
+        response: &ErrorResponse,
+        known_codes: &[&'static str],
+        redactor: Redactor<'_>,
+    ) -> Self {
+        if status.is_redirection() {
+            return Self::Redirect;
+        }
+
+        let known_code = known_codes.iter().copied().find(|code| *code == response.code);
+        let code = known_code.or(status.canonical_reason()).unwrap_or_default();
+
+        let text = match known_code {
+            Some(_) => response.description.clone(),
+            None => format!("{} {}", response.code, response.description),
+        };
+        Self::Rejected { status, code, description: ErrorDescription::new(&text, redactor) }
+    }
+
     /// Returns the reason for the denial, whose status tells the client whether a retry can help.
     pub(crate) fn reason(&self) -> Reason {
         match self {
@@ -90,6 +122,26 @@ impl TokenError {
             Self::Endpoint { .. } | Self::Cancelled => DetailCode::CredentialTokenEndpoint,
             Self::Redirect | Self::Rejected { .. } => DetailCode::CredentialTokenRejected,
             Self::Malformed | Self::Unusable | Self::Expired => DetailCode::CredentialTokenInvalid,
+        }
+    }
+
+    /// Returns the server's own explanation, which only the operator may see.
+    fn description(&self) -> Option<&ErrorDescription> {
+        match self {
+            Self::Rejected { description, .. } => description.as_ref(),
+            _ => None,
+        }
+    }
+
+    fn has_same_cause(&self, other: &Self) -> bool {
+        self.detail() == other.detail() && self.description() == other.description()
+    }
+
+    /// Describes the error for the log and for `ready`.
+    fn operator_message(&self) -> String {
+        match self.description() {
+            Some(description) => format!("{self}: {}", description.as_str()),
+            None => self.to_string(),
         }
     }
 

@@ -11,14 +11,15 @@ use serde::Deserialize;
 use serde_json::Value;
 use zeroize::Zeroizing;
 
-use super::{Token, TokenError};
+use super::{ErrorResponse, Token, TokenError};
+use crate::credentials::Redactor;
 use crate::credentials::encode::ESCAPED;
 use crate::credentials::value::wiped;
 
 /// The assumed lifetime of a token without `expires_in`, which is optional.
 const DEFAULT_LIFETIME: Duration = Duration::from_mins(1);
 
-/// The error codes of RFC 6749 and RFC 8693. Any other text could contain the assertion.
+/// The error codes of RFC 6749 and RFC 8693.
 const ERROR_CODES: [&str; 10] = [
     "access_denied",
     "invalid_client",
@@ -38,11 +39,6 @@ struct TokenResponse {
     access_token: Zeroizing<String>,
     token_type: Option<String>,
     expires_in: Option<Value>,
-}
-
-#[derive(Deserialize)]
-struct ErrorResponse<'a> {
-    error: &'a str,
 }
 
 /// Builds the request that trades `assertion`, a JWT-SVID, for an access token.
@@ -76,13 +72,9 @@ pub(crate) fn token_request(endpoint: &TokenEndpoint, assertion: &str) -> Result
 ///
 /// # Errors
 /// Fails unless the status is 2xx and `body` has an unexpired bearer token.
-pub fn parse_token_response(status: StatusCode, body: &[u8]) -> Result<Token, TokenError> {
-    if status.is_redirection() {
-        return Err(TokenError::Redirect);
-    }
+pub fn parse_token_response(status: StatusCode, body: &[u8], redactor: Redactor<'_>) -> Result<Token, TokenError> {
     if !status.is_success() {
-        let code = error_code(body).or(status.canonical_reason()).unwrap_or_default();
-        return Err(TokenError::Rejected { status, code });
+        return Err(TokenError::from_response(status, &parse_error(body), &ERROR_CODES, redactor));
     }
 
     // Discard the error, which may quote the input.
@@ -144,9 +136,11 @@ fn encode_form(parameters: &[(&str, &str)]) -> Bytes {
     Bytes::from_owner(form)
 }
 
-fn error_code(body: &[u8]) -> Option<&'static str> {
-    let response: ErrorResponse<'_> = serde_json::from_slice(body).ok()?;
-    ERROR_CODES.into_iter().find(|code| *code == response.error)
+/// Parses an error response (RFC 6749, section 5.2), and ignores a field of another type.
+fn parse_error(body: &[u8]) -> ErrorResponse {
+    let response: Value = serde_json::from_slice(body).unwrap_or_default();
+    let field = |name: &str| response[name].as_str().unwrap_or_default().to_owned();
+    ErrorResponse { code: field("error"), description: field("error_description") }
 }
 
 /// Parses `expires_in`, which some servers send as a string or with a fraction.

@@ -1,15 +1,21 @@
 use std::pin::pin;
 use std::sync::Arc;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use futures_util::{FutureExt, poll};
 use nova_engine::data::TokenSource;
 use nova_proto::ids::SpiffeId;
+use serde_json::{Value, json};
 use tokio::time::advance;
 
 use super::cache::TokenEntry;
 use super::*;
+use crate::credentials::Credential;
 
 const LIFETIME: Duration = Duration::from_secs(100);
+const ASSERTION: &str = "eyJhbGciOiJFUzI1NiJ9.eyJzdWIiOiJ4In0.Zk3q-0pT7uVw_Lm9XcB2rYd8HsN4aJe6GiK1oQf5";
+const CURRENT_TOKEN: &str = "u7Rb/2Kx+9Wm4Tz6Qa1Hd8Ns=";
 
 fn entry(cache: &TokenCache, workload: &str, audience: &str) -> Arc<TokenEntry> {
     let workload = SpiffeId::new(format!("spiffe://nova.test/t/t/w/{workload}")).unwrap();
@@ -29,7 +35,18 @@ fn current(entry: &TokenEntry) -> Result<String, TokenError> {
 }
 
 fn lifetime_secs(body: &str) -> Result<u64, TokenError> {
-    parse_token_response(StatusCode::OK, body.as_bytes()).map(|token| token.lifetime.as_secs())
+    parse_token_response(StatusCode::OK, body.as_bytes(), Redactor::default()).map(|token| token.lifetime.as_secs())
+}
+
+fn rejection(body: &Value) -> TokenError {
+    let current = Credential::parse("api", CURRENT_TOKEN.as_bytes()).unwrap();
+    let redactor = Redactor { assertion: ASSERTION, current: Some(&current) };
+    parse_token_response(StatusCode::BAD_REQUEST, body.to_string().as_bytes(), redactor).err().unwrap()
+}
+
+fn description(text: &str) -> String {
+    let error = rejection(&json!({"error": "invalid_client", "error_description": text}));
+    error.description().unwrap().as_str().to_owned()
 }
 
 #[tokio::test(start_paused = true)]
@@ -120,12 +137,50 @@ fn rejects_unusable_token_responses() {
 }
 
 #[test]
-fn reports_only_registered_error_codes() {
-    for (body, expected) in [
-        (r#"{"error": "invalid_grant", "error_description": "the.assertion"}"#, "400 invalid_grant"),
-        (r#"{"error": "the.assertion"}"#, "400 Bad Request"),
+fn only_operator_sees_server_text() {
+    for (body, for_guest, appended) in [
+        (json!({"error": "invalid_client", "error_description": "Wrong aud"}), "400 invalid_client", ": Wrong aud"),
+        (json!({"error": "invalid_grant", "error_description": null}), "400 invalid_grant", ""),
+        (json!({"error": "Realm does not exist"}), "400 Bad Request", ": Realm does not exist"),
+        (json!({"error": ASSERTION}), "400 Bad Request", ": [redacted]"),
+        (json!(["other"]), "400 Bad Request", ""),
     ] {
-        let error = parse_token_response(StatusCode::BAD_REQUEST, body.as_bytes()).err().unwrap();
-        assert_eq!(error.to_string(), format!("the token endpoint responded with {expected}"));
+        let error = rejection(&body);
+        assert_eq!(error.guest_message(), format!("the token endpoint responded with {for_guest}"));
+        assert_eq!(error.operator_message(), error.guest_message() + appended);
+    }
+}
+
+#[test]
+fn redacts_quoted_secrets() {
+    for secret in [ASSERTION, CURRENT_TOKEN] {
+        let percent_encoded: String = secret.bytes().map(|byte| format!("%{byte:02X}")).collect();
+        let shortened = format!("...{}", &secret[secret.len() - 16..]);
+
+        for quoted in [format!("'{secret}'"), STANDARD.encode(secret), hex::encode(secret), percent_encoded, shortened]
+        {
+            assert_eq!(description(&format!("Bad token {quoted} here")), "Bad token [redacted] here");
+        }
+    }
+
+    let (first, second) = ASSERTION.split_at(50);
+    assert_eq!(description(&format!("{first}\r\n{second}")), "[redacted] [redacted]");
+}
+
+#[test]
+fn truncation_reveals_no_secret() {
+    for padding in 400..520 {
+        let description = description(&format!("{} {CURRENT_TOKEN}", "x".repeat(padding)));
+        assert!(!description.contains(&CURRENT_TOKEN[..8]), "{description}");
+    }
+}
+
+#[test]
+fn bounds_and_escapes_description() {
+    assert_eq!(description("a\r\nb\x1b[2J\u{202e}"), r"a b\u{1b}[2J\u{202e}");
+
+    for unit in ["x", "\x1b", "\u{20ac}"] {
+        let description = description(&unit.repeat(10_000));
+        assert!(description.len() == 515 && description.ends_with("..."), "{description}");
     }
 }

@@ -18,7 +18,7 @@ use crate::audit::{AuditSink, Record};
 use crate::authz::{GrantedToken, Permit};
 use crate::cause::log_cause;
 use crate::credentials::{
-    Credential, Credentials, PendingFetch, Token, TokenError, parse_token_response, token_request,
+    Credential, Credentials, PendingFetch, Redactor, Token, TokenError, parse_token_response, token_request,
 };
 use crate::dial::Dialer;
 use crate::endpoint::Endpoint;
@@ -83,14 +83,16 @@ impl TokenClient {
 
 impl Fetch {
     async fn complete(self, pending: PendingFetch) {
+        let current = pending.current_token();
+
         // The buffers of hyper, rustls and serde_json hold the JWT-SVID and the access token.
-        let mut fetching = Box::pin(self.run());
+        let mut fetching = Box::pin(self.run(current.as_deref()));
         let result = poll_fn(|cx| with_wipe_on_free(|| fetching.as_mut().poll(cx))).await;
 
         pending.finish(result);
     }
 
-    async fn run(&self) -> Result<Token, TokenError> {
+    async fn run(&self, current: Option<&Credential>) -> Result<Token, TokenError> {
         let pod = IdentityRequest::for_endpoint(&self.caller.spec());
         let svid = self.client.identity.fetch_workload_token(pod, &self.source.audience).await?;
         let Some(endpoint) = &self.source.endpoint else { return Token::from_svid(&svid, SystemTime::now()) };
@@ -100,7 +102,8 @@ impl Fetch {
         let response = self.post(endpoint, &svid.token, record).await;
 
         let response = response.map_err(|reason| TokenError::Endpoint { reason, decision_id })?;
-        parse_token_response(response.status, &response.body)
+        let redactor = Redactor { assertion: &svid.token, current };
+        parse_token_response(response.status, &response.body, redactor)
     }
 
     fn open_record(&self, endpoint: &TokenEndpoint) -> Record {

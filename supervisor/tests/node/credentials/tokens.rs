@@ -311,6 +311,39 @@ fn explains_rejection_without_secrets() {
 }
 
 #[test]
+fn only_operator_sees_error_description() {
+    let fixture = Fixture::start();
+    let api = fixture.api();
+    let _endpoint = fixture.endpoint(|number| {
+        let description = match number {
+            0 => return issue_for(0, 2),
+            1 => format!("Wrong audience in {JWT_OF_X}"),
+            _ => "Revoked\r\naccess-token-0 \x1b[2J".to_owned(),
+        };
+        response("400 Bad Request", &json!({"error": "invalid_client", "error_description": description}))
+    });
+    fixture.authorization(&api, POD_X);
+
+    let second = r"400 invalid_client: Revoked [redacted] \u{1b}[2J";
+    wait_until("ready has the second description", || {
+        fixture.call(POD_X, "/v1/x");
+        fixture.node.warnings().contains("Revoked [redacted]")
+    });
+    wait_until("the token has expired", || fixture.call(POD_X, "/v1/x").status == 503);
+
+    let ready = String::from_utf8(fixture.node.cli(&["ready", "--json"]).stdout).unwrap();
+    assert!(ready.contains(&second.replace('\\', r"\\")), "{ready}");
+
+    let log = fixture.node.log();
+    assert!(log.contains("Wrong audience in [redacted]") && log.contains("Revoked [redacted]"), "{log}");
+
+    let denied = fixture.expect_denial("credential_token_rejected");
+    for text in [format!("{denied:?}"), denied.text(), format!("{:?}", fixture.node.audit_records())] {
+        assert!(!text.contains("Revoked") && !text.contains("Wrong audience"), "{text}");
+    }
+}
+
+#[test]
 fn token_request_follows_no_redirect() {
     let fixture = Fixture::start();
     let api = fixture.api();
