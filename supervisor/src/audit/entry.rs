@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-use http::{HeaderName, StatusCode};
+use http::StatusCode;
 use nova_audit::{Detail, DetailCode, Direction, GrpcStatus, Reason, RecordKind, SkipAction, Verdict};
 use nova_daemon::audit::NODE_LOG_DIRS;
 use nova_engine::input::Input;
@@ -20,14 +20,13 @@ use super::sink::{AuditSink, next_inline_id};
 use super::span::RecordSpan;
 use crate::endpoint::EndpointSpec;
 use crate::endpoint::addresses::Route;
+use crate::protocol::headers::GRPC_STATUS;
 use crate::protocol::message::{Headers, RequestParts};
 use crate::protocol::trace_context::TraceId;
 use crate::tls::CertificateFailure;
 
 /// Maximum addresses in a record besides the chosen one.
 const MAX_LISTED_ADDRESSES: usize = 8;
-
-const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 /// The state and setters that all stages of a record share.
 pub struct Entry {

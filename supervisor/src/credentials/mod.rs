@@ -52,7 +52,7 @@ pub use self::filter::{CredentialFilter, CredentialLocation};
 pub use self::forms::{BodyAction, GrantedCredential, Injection};
 pub use self::placeholder::{PREFIX, find_in_head, first_name};
 pub use self::token::{ErrorDescription, Token, TokenError, parse_token_response};
-pub(crate) use self::token::{PendingFetch, TokenCache, TokenTerms, token_request};
+pub(crate) use self::token::{PendingFetch, SentToken, TokenCache, TokenTerms, token_request};
 pub use self::value::{CredentialValue, InvalidCredentialError};
 use self::vault::VaultSource;
 

@@ -4,6 +4,9 @@
 //! received            half of its lifetime                          shortly before its expiry
 //!    |------ used ------|-- used, and a request starts the renewal --|-- requests wait for a new token -->
 //! ```
+//!
+//! A token that the API rejects is renewed earlier. The next request starts that renewal too, so that every fetch has
+//! a current permit.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -27,6 +30,11 @@ use crate::sync::lock;
 /// Bounds of the delay after a failed fetch. A workload cannot make the supervisor try more often.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// The minimum time from one fetch to another that a rejection causes. A workload can provoke rejections at will.
+const MIN_RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
+/// How long requests wait for the replacement of a rejected token, so that an app's retry succeeds. It is short because
+/// the old token may still be good for other requests.
+const REPLACEMENT_WAIT: Duration = Duration::from_secs(2);
 /// A token is not sent in the last tenth of its lifetime, up to this long, so that it does not expire in transit.
 const MAX_EXPIRY_MARGIN: Duration = Duration::from_secs(30);
 /// How long a failure is reported if no request causes another attempt.
@@ -59,6 +67,12 @@ pub(crate) struct PendingFetch {
     result: Option<Result<Token, TokenError>>,
 }
 
+/// A reference to the token in a request, with which its rejection is reported.
+pub(crate) struct SentToken {
+    entry: Arc<TokenEntry>,
+    version: u64,
+}
+
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct CacheKey {
     workload: SpiffeId,
@@ -70,7 +84,11 @@ struct EntryState {
     usable_until: Instant,
     /// The result of the last fetch, if it failed.
     error: Option<TokenError>,
+    /// Whether the API has rejected the token since the last fetch.
+    is_rejected: bool,
     is_fetching: bool,
+    /// The start of the fetch in progress, or else the end of the last one.
+    last_fetch: Instant,
     next_fetch: Instant,
     retry_delay: Duration,
 }
@@ -133,16 +151,25 @@ impl TokenEntry {
     pub(crate) fn start_fetch(self: &Arc<Self>) -> Option<PendingFetch> {
         let is_due = self.state.send_if_modified(|state| {
             let is_due = !state.is_fetching && Instant::now() >= state.next_fetch;
-            state.is_fetching |= is_due;
+            if is_due {
+                state.is_fetching = true;
+                state.last_fetch = Instant::now();
+            }
             is_due
         });
 
         is_due.then(|| PendingFetch { entry: Arc::clone(self), result: None })
     }
 
-    /// Returns the token. Waits for the fetch in progress only if there is no usable one.
+    /// Returns the token. Waits for the fetch in progress if there is no usable one, and briefly if it was rejected.
     pub(crate) async fn token(&self) -> Result<Arc<Credential>, TokenError> {
         let mut state = self.state.subscribe();
+
+        let deadline = state.borrow().replacement_deadline();
+        if let Some(deadline) = deadline {
+            let _timed_out = tokio::time::timeout_at(deadline, state.wait_for(|state| !state.is_fetching)).await;
+        }
+
         loop {
             if let Some(result) = state.borrow_and_update().result(Instant::now()) {
                 return result;
@@ -176,6 +203,17 @@ impl Drop for PendingFetch {
     }
 }
 
+impl SentToken {
+    pub(crate) fn new(entry: Arc<TokenEntry>, token: &Credential) -> Self {
+        Self { entry, version: token.version() }
+    }
+
+    /// Brings the token's renewal forward, unless it has been replaced. It stays in use until then.
+    pub(crate) fn report_rejection(&self) {
+        self.entry.state.send_modify(|state| state.mark_rejected(self.version));
+    }
+}
+
 impl CacheKey {
     fn is_listed_by(&self, pod: &EndpointSpec) -> bool {
         pod.workload.spiffe_id == self.workload && pod.credentials.contains(&self.name)
@@ -188,7 +226,9 @@ impl EntryState {
             token: None,
             usable_until: now,
             error: None,
+            is_rejected: false,
             is_fetching: false,
+            last_fetch: now,
             next_fetch: now,
             retry_delay: MIN_RETRY_DELAY,
         }
@@ -200,6 +240,25 @@ impl EntryState {
             Some(token) if now < self.usable_until => Some(Ok(Arc::clone(token))),
             _ if self.is_fetching => None,
             _ => Some(Err(self.error.clone().unwrap_or(TokenError::Expired))),
+        }
+    }
+
+    /// Returns the time until which a request waits for the replacement of a rejected token.
+    fn replacement_deadline(&self) -> Option<Instant> {
+        (self.is_rejected && self.is_fetching).then(|| self.last_fetch + REPLACEMENT_WAIT)
+    }
+
+    fn mark_rejected(&mut self, version: u64) {
+        if self.token.as_ref().is_none_or(|token| token.version() != version) {
+            return;
+        }
+
+        self.is_rejected = true;
+
+        let renewal = self.last_fetch + MIN_RENEWAL_INTERVAL;
+        if renewal < self.next_fetch {
+            self.next_fetch = renewal;
+            self.retry_delay = MIN_RENEWAL_INTERVAL;
         }
     }
 
@@ -221,7 +280,9 @@ impl EntryState {
                 }
 
                 self.error = Some(error);
+                self.is_rejected = false;
                 self.is_fetching = false;
+                self.last_fetch = now;
                 self.next_fetch = now + self.retry_delay;
                 self.retry_delay = (self.retry_delay * 2).min(MAX_RETRY_DELAY);
             }

@@ -12,7 +12,7 @@ use http::StatusCode;
 use nova_audit::{DetailCode, Reason};
 use nova_identity::{JwtSvid, JwtSvidError};
 
-pub(crate) use self::cache::{PendingFetch, TokenCache, TokenTerms};
+pub(crate) use self::cache::{PendingFetch, SentToken, TokenCache, TokenTerms};
 pub use self::description::ErrorDescription;
 pub use self::oauth::parse_token_response;
 pub(crate) use self::oauth::token_request;

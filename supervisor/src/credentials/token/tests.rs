@@ -34,6 +34,12 @@ fn current(entry: &TokenEntry) -> Result<String, TokenError> {
     Ok(String::from_utf8(token.value.text().unwrap().to_vec()).unwrap())
 }
 
+/// Returns the reference that a request has to the current token.
+fn send(entry: &Arc<TokenEntry>) -> SentToken {
+    let token = entry.token().now_or_never().unwrap().unwrap();
+    SentToken::new(Arc::clone(entry), &token)
+}
+
 fn lifetime_secs(body: &str) -> Result<u64, TokenError> {
     parse_token_response(StatusCode::OK, body.as_bytes(), Redactor::default()).map(|token| token.lifetime.as_secs())
 }
@@ -88,6 +94,59 @@ async fn failed_token_fetch_backs_off() {
         assert!(entry.start_fetch().is_none());
         advance(Duration::from_secs(1)).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejections_cause_one_fetch_in_ten_seconds() {
+    for does_fetch_succeed in [true, false] {
+        let entry = filled_entry(&TokenCache::default());
+        let mut fetched_at = Vec::new();
+
+        for second in 0..45 {
+            send(&entry).report_rejection();
+            if let Some(fetch) = entry.start_fetch() {
+                fetched_at.push(second);
+                fetch.finish(if does_fetch_succeed {
+                    Token::new("next", LIFETIME)
+                } else {
+                    Err(TokenError::Malformed)
+                });
+            }
+            advance(Duration::from_secs(1)).await;
+        }
+
+        assert_eq!(fetched_at, [10, 20, 30, 40]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn ignores_rejection_of_replaced_token() {
+    let entry = filled_entry(&TokenCache::default());
+    let first = send(&entry);
+
+    advance(Duration::from_secs(50)).await;
+    entry.start_fetch().unwrap().finish(Token::new("second", LIFETIME));
+    first.report_rejection();
+
+    advance(Duration::from_secs(49)).await;
+    assert!(entry.start_fetch().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn waits_briefly_for_replacement() {
+    let entry = filled_entry(&TokenCache::default());
+    send(&entry).report_rejection();
+    assert_eq!(current(&entry).unwrap(), "first");
+
+    advance(Duration::from_secs(10)).await;
+    let fetch = entry.start_fetch().unwrap();
+    assert!(entry.token().now_or_never().is_none());
+
+    advance(Duration::from_secs(2)).await;
+    assert_eq!(current(&entry).unwrap(), "first");
+
+    fetch.finish(Token::new("second", LIFETIME));
+    assert_eq!(current(&entry).unwrap(), "second");
 }
 
 #[tokio::test]

@@ -18,6 +18,9 @@ pub const XFCC: HeaderName = HeaderName::from_static("x-forwarded-client-cert");
 /// The header that carries the caller's address to an app.
 pub const XFF: HeaderName = HeaderName::from_static("x-forwarded-for");
 
+/// The result of a gRPC call. It is in the trailers, or in the head of a response without a body.
+pub(crate) const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+
 /// The WebSocket protocol token, as used in rules and in `Upgrade`.
 pub(crate) const WEBSOCKET: &str = "websocket";
 

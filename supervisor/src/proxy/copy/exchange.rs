@@ -7,14 +7,14 @@ use std::time::Instant;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::body::Body;
-use nova_audit::{DetailCode, Reason, SkipAction};
+use nova_audit::{DetailCode, GrpcStatus, Reason, SkipAction};
 use nova_framing::{MessageLimits, RejectReason, check_response};
 
 use crate::audit::{AttemptRecord, Entry, Record};
 use crate::conn::body::{ForwardedBody, RequestBodyMeter, ResponseBody, is_bodiless};
 use crate::conn::reply::{DECISION_ID, decision_id_header};
 use crate::conn::{Exchange, InterimResponses};
-use crate::credentials::Secret;
+use crate::credentials::{Secret, SentToken};
 use crate::dial::{
     Attempt, ConnectionRequirements, HttpUpstream, InterimHandler, OpenedUpstream, OutboundRequest, Pool,
     PooledUpstream, ResponseTimeout, Selection, SendError, SendMarker, UpstreamProtocol, UpstreamResponse, send,
@@ -22,7 +22,7 @@ use crate::dial::{
 use crate::endpoint::quota::UpstreamQuota;
 use crate::limits::dial_queue::Ticket;
 use crate::net::stream::{PrefixedStream, Stream};
-use crate::protocol::headers::{is_websocket_upgrade, set_websocket, strip_response_headers};
+use crate::protocol::headers::{GRPC_STATUS, is_websocket_upgrade, set_websocket, strip_response_headers};
 use crate::protocol::message::{Headers, Message, ResponseParts};
 
 /// Maximum attempts for one request. Three replicas may fail at once, for example with their node.
@@ -39,6 +39,8 @@ pub(crate) struct ForwardRequest<R> {
     pub quota: Rc<UpstreamQuota>,
     /// The secret injected into the request, which must not appear in the response.
     pub secret: Option<Arc<Secret>>,
+    /// The short-lived token in the request, which is renewed if the upstream rejects it.
+    pub token: Option<Box<SentToken>>,
 }
 
 /// An upstream connection that has switched to WebSocket.
@@ -89,7 +91,7 @@ pub(crate) async fn forward<R: OutboundRequest>(
     is_websocket: bool,
     open: impl AsyncFn(&Selection, Ticket, &mut Record) -> Result<Stream, Reason>,
 ) -> Result<(Message<R::ResponseHead, ResponseBody>, Option<Box<SwitchedUpstream>>), (AttemptRecord, Reason)> {
-    let ForwardRequest { request, meter, pool, quota, secret } = forward;
+    let ForwardRequest { request, meter, pool, quota, secret, token } = forward;
     let is_head = request.method() == Method::HEAD;
 
     let on_interim = interim_handler(&meter, exchange.in_flight().interims(), secret.as_ref());
@@ -105,6 +107,13 @@ pub(crate) async fn forward<R: OutboundRequest>(
         Ok(result) => result,
         Err(reason) => return Err(fail(exchange, was_sent, reason)),
     };
+
+    // Before validation, because a rejection often echoes the token.
+    if let Some(token) = token
+        && is_unauthenticated(&head)
+    {
+        token.report_rejection();
+    }
 
     exchange.record().mark_sent();
     let validated = validate_response(&head, is_websocket, secret.as_deref(), &mut exchange.record());
@@ -312,6 +321,12 @@ fn with_detail(record: &mut Record, reason: Reason, detail: Option<DetailCode>) 
         record.set_detail(detail);
     }
     reason
+}
+
+/// Returns whether the response has the status 401, or gRPC's equivalent of it.
+fn is_unauthenticated(response: &impl ResponseParts) -> bool {
+    let grpc_status = response.headers().value_of(GRPC_STATUS).map(GrpcStatus::from_field);
+    response.status() == StatusCode::UNAUTHORIZED || grpc_status == Some(GrpcStatus::Unauthenticated)
 }
 
 fn validate_response(

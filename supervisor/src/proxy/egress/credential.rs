@@ -13,6 +13,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::GuestConnection;
 use super::filter::Refusal;
+use super::token::CachedToken;
 use crate::audit::Record;
 use crate::authz::{GrantedToken, Permit};
 use crate::conn::body::{BufferBodyError, RequestBody};
@@ -145,11 +146,12 @@ async fn inject_token<R: OutboundRequest>(
     forward: ForwardRequest<R>,
     record: &mut Record,
 ) -> Result<ForwardRequest<R>, Reason> {
-    let credential = guest.egress.tokens.get(permit, token, &guest.endpoint).await.map_err(|error| {
-        record.set_detail(error.detail());
-        record.set_fault(format!("credential {} has no token: {}", token.name, error.guest_message()));
-        error.reason()
-    })?;
+    let CachedToken { credential, sent } =
+        guest.egress.tokens.get(permit, token, &guest.endpoint).await.map_err(|error| {
+            record.set_detail(error.detail());
+            record.set_fault(format!("credential {} has no token: {}", token.name, error.guest_message()));
+            error.reason()
+        })?;
 
     // The policy may have changed while the token was being fetched.
     let decider = &guest.egress.decider;
@@ -163,7 +165,12 @@ async fn inject_token<R: OutboundRequest>(
     record.mark_injected(&token.name);
 
     let secret = prepare_leak_check(&[GrantedCredential { credential, form: token.form.clone() }], head.headers_mut());
-    Ok(ForwardRequest { request: R::from_message(Message { head, body }), secret, ..forward })
+    Ok(ForwardRequest {
+        request: R::from_message(Message { head, body }),
+        secret,
+        token: Some(Box::new(sent)),
+        ..forward
+    })
 }
 
 fn injection_for(permit: &Permit) -> Option<Injection<'_>> {

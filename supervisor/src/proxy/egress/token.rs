@@ -18,7 +18,7 @@ use crate::audit::{AuditSink, Record};
 use crate::authz::{GrantedToken, Permit};
 use crate::cause::log_cause;
 use crate::credentials::{
-    Credential, Credentials, PendingFetch, Redactor, Token, TokenError, parse_token_response, token_request,
+    Credential, Credentials, PendingFetch, Redactor, SentToken, Token, TokenError, parse_token_response, token_request,
 };
 use crate::dial::Dialer;
 use crate::endpoint::Endpoint;
@@ -42,6 +42,12 @@ pub(crate) struct TokenClient {
     pub(crate) audit: Arc<AuditSink>,
 }
 
+/// A token for one request.
+pub(super) struct CachedToken {
+    pub(super) credential: Arc<Credential>,
+    pub(super) sent: SentToken,
+}
+
 /// One attempt to obtain a token.
 struct Fetch {
     client: TokenClient,
@@ -54,13 +60,13 @@ struct Fetch {
 }
 
 impl TokenClient {
-    /// Returns the value of the token that `permit` has `granted` to `caller`, and starts its renewal if that is due.
+    /// Returns the token that `permit` has `granted` to `caller`, and starts its renewal if that is due.
     pub(super) async fn get(
         &self,
         permit: &Permit,
         granted: &GrantedToken,
         caller: &Arc<Endpoint>,
-    ) -> Result<Arc<Credential>, TokenError> {
+    ) -> Result<CachedToken, TokenError> {
         let GrantedToken { name, terms, .. } = granted;
         let entry = uncharged(|| self.credentials.tokens().entry(&caller.spec().workload.spiffe_id, name, terms));
 
@@ -77,7 +83,9 @@ impl TokenClient {
             tokio::task::spawn_local(fetch.complete(pending));
         }
 
-        entry.token().await
+        let credential = entry.token().await?;
+        let sent = SentToken::new(entry, &credential);
+        Ok(CachedToken { credential, sent })
     }
 }
 

@@ -5,6 +5,7 @@ use std::io::Write;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Barrier};
 
+use nova_testkit::http::h2::{H2Conn, find_field};
 use nova_testkit::pki::fake_spire::FakeSpireAgent;
 use nova_testkit::upstream::tls::TlsUpstream;
 use nova_testkit::vault::Vault;
@@ -245,6 +246,69 @@ fn renews_token_without_failed_requests() {
     let _endpoint = fixture.endpoint(|number| issue_for(number, if number < 2 { 3 } else { 3600 }));
 
     wait_until("the third token is used", || fixture.authorization(&api, POD_X) == "Bearer access-token-2");
+}
+
+/// Checks that `rejection` replaces the first token, and that the API gets each request once.
+fn assert_renewed_after(rejection: &'static str, status_for_app: u16) {
+    let fixture = Fixture::start();
+    let endpoint = fixture.endpoint(issue);
+
+    let config = fixture.node.web_tls_config("api.test", &[]);
+    let api = TlsUpstream::start(&fixture.node.addr(80, 9443), config, move |connection, mut tls| {
+        while let Ok(request) = read_request(&mut tls) {
+            let status = if request.contains("access-token-0") { rejection } else { "201 Created" };
+            connection.record(request);
+            let _closed = tls.write_all(response(status, &json!({})).as_bytes());
+        }
+    });
+
+    let mut calls = 0;
+    wait_until("the API accepts a token", || {
+        calls += 1;
+        let status = fixture.call(POD_X, "/v1/x").status;
+        assert!(status == 201 || status == status_for_app, "{status}");
+        status == 201
+    });
+
+    assert_eq!(api.log.requests().len(), calls);
+    assert_eq!(endpoint.log.requests().len(), 2);
+}
+
+#[test]
+fn renews_rejected_token() {
+    assert_renewed_after("401 Unauthorized", 401);
+}
+
+#[test]
+fn renews_rejected_and_echoed_token() {
+    assert_renewed_after("401 Unauthorized\r\nWWW-Authenticate: Bearer error=access-token-0", 502);
+}
+
+#[test]
+fn renews_token_that_grpc_rejects() {
+    let fixture = Fixture::start();
+    let endpoint = fixture.endpoint(issue);
+
+    let config = fixture.node.web_tls_config("api.test", &["h2"]);
+    let _api = TlsUpstream::start_h2(&fixture.node.addr(80, 9443), config, |_, h2, stream, fields| {
+        let is_first = find_field(fields, "authorization") == Some("Bearer access-token-0");
+        h2.headers(stream, &[(":status", "200"), ("grpc-status", if is_first { "16" } else { "0" })], true);
+    });
+
+    let head = [
+        (":method", "POST"),
+        (":scheme", "http"),
+        (":authority", "api.test:9443"),
+        (":path", "/v1/Get"),
+        ("content-type", "application/grpc"),
+    ];
+    wait_until("the API accepts a token", || {
+        let mut app = H2Conn::client(fixture.node.open_tunnel(POD_X, "api.test:9443"));
+        app.headers(1, &head, true);
+        app.read_response(1).get("grpc-status") == Some("0")
+    });
+
+    assert_eq!(endpoint.log.requests().len(), 2);
 }
 
 #[test]

@@ -183,7 +183,7 @@ impl Connection {
 
         let request = R::from_message(Message { head, body });
         let quota = Rc::clone(&self.quota);
-        let forward = ForwardRequest { request, meter, pool, quota, secret };
+        let forward = ForwardRequest { request, meter, pool, quota, secret, token: None };
         Ok((permit, forward, body_action))
     }
 

@@ -134,7 +134,7 @@ impl Connection<'_> {
 
         let request = R::from_message(Message { head, body });
         let quota = Rc::clone(&self.quota);
-        Ok((permit, ForwardRequest { request, meter, pool, quota, secret: None }))
+        Ok((permit, ForwardRequest { request, meter, pool, quota, secret: None, token: None }))
     }
 
     /// Returns the request's authority, from the request target or the `Host` header.
