@@ -213,7 +213,7 @@ pub(super) fn for_decision(
                 let credential = credentials.get(&endpoint.workload, name).map_err(|reason| deny(reason.into()))?;
                 granted.add_stored(credential, form).map_err(deny)?;
             }
-            (form @ (CredentialForm::Bearer | CredentialForm::Header { .. }), Some(source)) => {
+            (form, Some(source)) if form.accepts(source) => {
                 let terms = token_terms(policy, input, source);
                 granted.token = Some(GrantedToken { name: name.to_owned(), form, terms });
             }

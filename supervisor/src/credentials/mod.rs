@@ -51,8 +51,8 @@ pub use self::error::InjectionError;
 pub use self::filter::{CredentialFilter, CredentialLocation};
 pub use self::forms::{BodyAction, GrantedCredential, Injection};
 pub use self::placeholder::{PREFIX, find_in_head, first_name};
-pub use self::token::{ErrorDescription, Token, TokenError, parse_token_response};
-pub(crate) use self::token::{PendingFetch, SentToken, TokenCache, TokenTerms, token_request};
+pub use self::token::{ErrorDescription, Token, TokenError, parse_sts_response, parse_token_response};
+pub(crate) use self::token::{PendingFetch, SentToken, TokenCache, TokenEntry, TokenTerms, token_request};
 pub use self::value::{CredentialValue, InvalidCredentialError};
 use self::vault::VaultSource;
 

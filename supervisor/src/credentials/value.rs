@@ -123,9 +123,24 @@ impl CredentialValue {
 
         let (access_key_id, secret_access_key) =
             fields.access_key_id.zip(fields.secret_access_key).ok_or(InvalidCredentialError::MissingField)?;
-        let keys =
-            AwsKeys::from_raw(RawAwsKeys { access_key_id, secret_access_key, session_token: fields.session_token })?;
-        let keys = keys.ok_or(InvalidCredentialError::ControlCharacter)?;
+        Self::from_keys(RawAwsKeys { access_key_id, secret_access_key, session_token: fields.session_token })
+    }
+
+    /// Creates a value from the temporary keys that STS has issued.
+    pub(super) fn from_session(id: &str, secret: &str, session: &str) -> Result<Self, InvalidCredentialError> {
+        if id.len() + secret.len() + session.len() > MAX_VALUE_LEN {
+            return Err(InvalidCredentialError::TooLong);
+        }
+
+        Self::from_keys(RawAwsKeys {
+            access_key_id: id.to_owned(),
+            secret_access_key: Zeroizing::new(secret.to_owned()),
+            session_token: Some(Zeroizing::new(session.to_owned())),
+        })
+    }
+
+    fn from_keys(raw: RawAwsKeys) -> Result<Self, InvalidCredentialError> {
+        let keys = AwsKeys::from_raw(raw)?.ok_or(InvalidCredentialError::ControlCharacter)?;
         Ok(Self { text: None, keys: Some(keys), certificate: None })
     }
 

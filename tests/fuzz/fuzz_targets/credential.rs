@@ -1,5 +1,5 @@
 //! Fuzzes credential injection in every form with arbitrary request heads and bodies. No placeholder may remain in the
-//! head. The input is also parsed as the response of a token endpoint.
+//! head. The input is also parsed as the response of an OAuth token endpoint and of STS.
 #![no_main]
 
 use std::time::SystemTime;
@@ -10,7 +10,7 @@ use libfuzzer_sys::fuzz_target;
 use nova_engine::data::{BodyKind, CredentialForm, InjectionPoints};
 use nova_supervisor::credentials::{
     BodyAction, Credential, CredentialFilter, CredentialLocation, Injection, Redactor, find_in_head,
-    parse_token_response,
+    parse_sts_response, parse_token_response,
 };
 
 /// Contains no placeholder itself, so any placeholder found after injection was missed.
@@ -21,6 +21,8 @@ fuzz_target!(|data: &[u8]| {
     let redactor = Redactor { assertion: TEXT, current: None };
     drop(parse_token_response(StatusCode::OK, data, redactor));
     assert!(parse_token_response(StatusCode::BAD_REQUEST, data, redactor).is_err());
+    drop(parse_sts_response(StatusCode::OK, data, redactor, SystemTime::UNIX_EPOCH));
+    assert!(parse_sts_response(StatusCode::BAD_REQUEST, data, redactor, SystemTime::UNIX_EPOCH).is_err());
 
     let Some((head, body)) = parse(data) else { return };
     for form in forms() {

@@ -131,15 +131,15 @@ spec:
                 type: string
               token:
                 description: >-
-                  A short-lived token from the workload's JWT-SVID, for the `bearer` and `header`
-                  forms. Requires SPIRE.
+                  A short-lived token from the workload's JWT-SVID, for `bearer`, `header` and
+                  `sigv4`. Requires SPIRE.
                 properties:
                   audience:
                     description: The aud claim of the JWT-SVID.
                     nullable: true
                     type: string
                   endpoint:
-                    description: An OAuth endpoint that exchanges the JWT-SVID for an access token.
+                    description: An endpoint that exchanges the JWT-SVID for an access token or AWS keys.
                     nullable: true
                     properties:
                       addresses:
@@ -161,11 +161,15 @@ spec:
                         nullable: true
                         type: string
                       grant:
-                        description: client_credentials, jwt_spiffe, jwt_bearer or token_exchange.
+                        description: client_credentials, jwt_spiffe, jwt_bearer, token_exchange or web_identity.
                         nullable: true
                         type: string
                       resource:
                         description: The resource parameter.
+                        nullable: true
+                        type: string
+                      role_arn:
+                        description: The IAM role that the grant web_identity assumes.
                         nullable: true
                         type: string
                       scope:

@@ -61,7 +61,7 @@ pub struct Declaration {
     /// AWS service of the `sigv4` form.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
-    /// A short-lived token from the workload's JWT-SVID, for the `bearer` and `header` forms. Requires SPIRE.
+    /// A short-lived token from the workload's JWT-SVID, for `bearer`, `header` and `sigv4`. Requires SPIRE.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(schema_with = "token")]
     pub token: Option<serde_json::Value>,
@@ -120,11 +120,12 @@ fn one_or_many(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
 fn token(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
     let endpoint = json!({
         "url": text("HTTPS URL, without a query."),
-        "grant": text("client_credentials, jwt_spiffe, jwt_bearer or token_exchange."),
+        "grant": text("client_credentials, jwt_spiffe, jwt_bearer, token_exchange or web_identity."),
         "client_id": text("The client_id parameter."),
         "scope": text("The scope parameter."),
         "audience": text("The audience parameter."),
         "resource": text("The resource parameter."),
+        "role_arn": text("The IAM role that the grant web_identity assumes."),
         "ca": text("Name of the external CA that issues the endpoint's certificate."),
         "addresses": texts("Private ranges that the endpoint may resolve to."),
         "via": text("Name of a parent proxy in the supervisor's configuration."),
@@ -135,7 +136,7 @@ fn token(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
         "x-kubernetes-preserve-unknown-fields": true,
         "properties": {
             "audience": text("The aud claim of the JWT-SVID."),
-            "endpoint": object("An OAuth endpoint that exchanges the JWT-SVID for an access token.", endpoint),
+            "endpoint": object("An endpoint that exchanges the JWT-SVID for an access token or AWS keys.", endpoint),
         },
     })
 }

@@ -168,7 +168,8 @@ fn token_changes(before: &TokenSource, after: &TokenSource) -> Vec<&'static str>
 
 /// Only the server knows what a parameter means, so even a shorter or absent `scope` may grant more.
 fn endpoint_changes(before: &TokenEndpoint, after: &TokenEndpoint) -> Vec<&'static str> {
-    let TokenEndpoint { host, port, path, grant, client_id, scope, audience, resource, ca, via, addresses } = after;
+    let TokenEndpoint { host, port, path, grant, client_id, scope, audience, resource, role_arn, ca, via, addresses } =
+        after;
     changed_keys([
         ("token.endpoint.url", *host != before.host || *port != before.port || *path != before.path),
         ("token.endpoint.grant", *grant != before.grant),
@@ -176,6 +177,7 @@ fn endpoint_changes(before: &TokenEndpoint, after: &TokenEndpoint) -> Vec<&'stat
         ("token.endpoint.scope", *scope != before.scope),
         ("token.endpoint.audience", *audience != before.audience),
         ("token.endpoint.resource", *resource != before.resource),
+        ("token.endpoint.role_arn", *role_arn != before.role_arn),
         ("token.endpoint.ca", *ca != before.ca),
         ("token.endpoint.addresses", *addresses != before.addresses),
         ("token.endpoint.via", *via != before.via),

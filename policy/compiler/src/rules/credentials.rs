@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use nova_engine::data::{BodyKind, CredentialEntry, CredentialForm, InjectionPoints};
+use nova_engine::data::{BodyKind, CredentialEntry, CredentialForm, InjectionPoints, TokenSource};
 use nova_model::yaml::{Map, Node, Reader, Value};
 use nova_proto::ids::TenantId;
 
@@ -66,7 +66,7 @@ pub(super) fn read_credential(
         _ => reader.require(&map, "tenant", "payments").and_then(|node| tenants::read(reader, node)),
     };
     let token = match map.get("token") {
-        Some(node) => Some(Arc::new(token::read(reader, node)?)),
+        Some(node) => Some(Arc::new(read_token(reader, node, form.as_ref())?)),
         None => None,
     };
 
@@ -89,6 +89,24 @@ pub(super) fn read_additional(reader: &mut Reader<'_>, rule: &Map<'_>) -> Option
     Some(names.into_iter().collect())
 }
 
+fn read_token(reader: &mut Reader<'_>, node: &Node, form: Option<&CredentialForm>) -> Option<TokenSource> {
+    let source = token::read(reader, node)?;
+
+    match form {
+        Some(form @ CredentialForm::Sigv4 { .. }) if !form.accepts(&source) => {
+            let remedy = "add an endpoint with the URL of STS, grant: web_identity and role_arn";
+            reader.fail(node.position, "form sigv4 needs AWS keys, which this token does not provide", remedy);
+        }
+        Some(form @ (CredentialForm::Bearer | CredentialForm::Header { .. })) if !form.accepts(&source) => {
+            reader.fail(node.position, "grant web_identity provides AWS keys", "use form sigv4, or another grant");
+        }
+        // `read_form` reports a token under any other form.
+        _ => {}
+    }
+
+    Some(source)
+}
+
 fn read_form(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<CredentialForm> {
     let node = reader.require(map, "form", "bearer")?;
     let choices = FORMS.map(|form| (form, form));
@@ -97,7 +115,7 @@ fn read_form(reader: &mut Reader<'_>, map: &Map<'_>) -> Option<CredentialForm> {
         "header" => &["header", "token"],
         "bearer" => &["token"],
         "query" => &["parameter"],
-        "sigv4" => &["region", "service"],
+        "sigv4" => &["region", "service", "token"],
         "placeholder" => &["header", "parameter", "body", "placeholder"],
         _ => &[],
     };

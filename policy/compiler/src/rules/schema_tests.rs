@@ -20,6 +20,8 @@ credentials:
 - {name: m, form: svid, hosts: [a.example.com], owner: o}
 - {name: t, form: header, header: h, hosts: [a.example.com], owner: o,
    token: {audience: a, endpoint: {url: 'https://b.example.com/t', grant: jwt_bearer, scope: a b}}}
+- {name: s, form: sigv4, region: r, service: s3, hosts: [a.example.com], owner: o,
+   token: {audience: a, endpoint: {url: 'https://b.example.com', grant: web_identity, role_arn: 'arn:a'}}}
 rules:
 ";
 const VALID_RULES: [&str; 23] = [

@@ -11,19 +11,23 @@ use super::names::{HostPatternError, parse_host_pattern};
 /// Valid keys of `token`.
 pub(super) const KEYS: [&str; 2] = ["audience", "endpoint"];
 /// Valid keys of `token.endpoint`.
-pub(super) const ENDPOINT_KEYS: [&str; 9] =
-    ["url", "grant", "client_id", "scope", "audience", "resource", "ca", "addresses", "via"];
-const GRANTS: [(&str, GrantType); 4] = [
+pub(super) const ENDPOINT_KEYS: [&str; 10] =
+    ["url", "grant", "client_id", "scope", "audience", "resource", "role_arn", "ca", "addresses", "via"];
+/// The keys of `token.endpoint` that are parameters of an OAuth request.
+const OAUTH_KEYS: [&str; 4] = ["client_id", "scope", "audience", "resource"];
+const GRANTS: [(&str, GrantType); 5] = [
     ("client_credentials", GrantType::ClientCredentials),
     ("jwt_spiffe", GrantType::JwtSpiffe),
     ("jwt_bearer", GrantType::JwtBearer),
     ("token_exchange", GrantType::TokenExchange),
+    ("web_identity", GrantType::WebIdentity),
 ];
 /// Maximum length of an audience or a form parameter, in bytes.
 const MAX_VALUE_LEN: usize = 1024;
 /// The characters of a path besides letters and digits (RFC 3986, section 3.3).
 const PATH_PUNCTUATION: &[u8] = b"/-._~%!$&'()*+,;=:@";
 const EXAMPLE_URL: &str = "https://auth.example.com/token";
+const EXAMPLE_ROLE: &str = "arn:aws:iam::123456789012:role/web";
 
 struct EndpointUrl {
     host: Host,
@@ -70,10 +74,49 @@ fn read_endpoint(reader: &mut Reader<'_>, node: &Node) -> Option<TokenEndpoint> 
     let scope = read_parameter(reader, &map, "scope");
     let audience = read_parameter(reader, &map, "audience");
     let resource = read_parameter(reader, &map, "resource");
+    let role_arn = read_parameter(reader, &map, "role_arn");
+    match grant {
+        Some(GrantType::WebIdentity) => check_sts_keys(reader, &map, role_arn.as_deref()),
+        Some(_) => check_oauth_keys(reader, &map),
+        None => {}
+    }
 
     let DialSettings { ca, addresses, via } = read_dial_settings(reader, &map)?;
     let EndpointUrl { host, port, path } = url?;
-    Some(TokenEndpoint { host, port, path, grant: grant?, client_id, scope, audience, resource, ca, via, addresses })
+    Some(TokenEndpoint {
+        host,
+        port,
+        path,
+        grant: grant?,
+        client_id,
+        scope,
+        audience,
+        resource,
+        role_arn,
+        ca,
+        via,
+        addresses,
+    })
+}
+
+fn check_sts_keys(reader: &mut Reader<'_>, map: &Map<'_>, role_arn: Option<&str>) {
+    if let Some(node) = reader.require(map, "role_arn", EXAMPLE_ROLE)
+        && role_arn.is_some_and(|text| !text.starts_with("arn:"))
+    {
+        reader.fail(node.position, "role_arn is not an ARN", format!("use a value like {EXAMPLE_ROLE}"));
+    }
+
+    for key in OAUTH_KEYS {
+        if let Some(node) = map.get(key) {
+            reader.fail(node.position, format!("endpoint.{key} does not apply to grant web_identity"), "remove it");
+        }
+    }
+}
+
+fn check_oauth_keys(reader: &mut Reader<'_>, map: &Map<'_>) {
+    if let Some(node) = map.get("role_arn") {
+        reader.fail(node.position, "role_arn applies only to grant web_identity", "remove it, or use that grant");
+    }
 }
 
 /// Reads an optional parameter. An invalid one is reported, which invalidates the whole credential.

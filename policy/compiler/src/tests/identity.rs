@@ -119,6 +119,32 @@ fn rejects_invalid_token_sources() {
 }
 
 #[test]
+fn rejects_invalid_sts_sources() {
+    const FORM: &str = "form: sigv4, region: eu-west-1, service: s3";
+    const GRANT: &str = "grant: web_identity, role_arn: 'arn:aws:iam::1:role/a'";
+    let endpoint = format!(", endpoint: {{url: 'https://sts.test', {GRANT}}}");
+    let declaration = format!("- {{name: aws, {FORM}, hosts: [a.test], owner: o, token: {{audience: a{endpoint}}}}}");
+
+    let valid = file(&[&TOKEN.replace("cloud", "aws")]).replace("rules:", &format!("{declaration}\nrules:"));
+    assert!(!data(&valid, WORKLOADS, "n").unwrap().credentials["aws"].is_stored());
+
+    for (from, to, expected) in [
+        (FORM, "form: bearer", "web_identity provides AWS keys"),
+        (FORM, "form: header, header: h", "web_identity provides AWS keys"),
+        (GRANT, "grant: jwt_bearer", "sigv4 needs AWS keys"),
+        (&endpoint, "", "sigv4 needs AWS keys"),
+        (GRANT, "grant: web_identity", "role_arn"),
+        ("arn:aws:iam::1:role/a", "a", "not an ARN"),
+        ("web_identity", "web_identity, scope: a", "scope does not apply"),
+        ("web_identity", "web_identity, audience: a", "audience does not apply"),
+        ("client_id: c", "role_arn: 'arn:a'", "applies only to grant web_identity"),
+    ] {
+        let report = data(&valid.replace(from, to), WORKLOADS, "n").expect_err(to);
+        assert!(report.problems.iter().any(|problem| problem.message.contains(expected)), "{to}: {report}");
+    }
+}
+
+#[test]
 fn rejects_misplaced_identity_keys() {
     let local = "spiffe_id: spiffe://n/a";
     let to = "to: {external: a.test, port: 443";

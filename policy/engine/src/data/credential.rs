@@ -111,7 +111,7 @@ impl CredentialEntry {
         self.form != CredentialForm::Svid && self.token.is_none()
     }
 
-    /// Returns the OAuth endpoint that issues the credential's tokens.
+    /// Returns the endpoint that issues the credential's tokens.
     pub fn token_endpoint(&self) -> Option<&TokenEndpoint> {
         self.token.as_ref()?.endpoint.as_ref()
     }
@@ -126,6 +126,15 @@ impl CredentialForm {
     /// Returns whether the credential is presented in the TLS handshake, and leaves requests unchanged.
     pub fn is_client_certificate(&self) -> bool {
         matches!(self, Self::Svid | Self::Certificate)
+    }
+
+    /// Returns whether this form can inject the values that `source` issues.
+    pub fn accepts(&self, source: &TokenSource) -> bool {
+        match self {
+            Self::Sigv4 { .. } => source.issues_aws_keys(),
+            Self::Bearer | Self::Header { .. } => !source.issues_aws_keys(),
+            _ => false,
+        }
     }
 
     /// Returns the name in the placeholder of the credential `name`.

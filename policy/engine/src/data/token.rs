@@ -13,12 +13,12 @@ use super::target::{AppCredentials, EgressTarget, UpstreamTls};
 pub struct TokenSource {
     /// The `aud` claim of the JWT-SVID.
     pub audience: String,
-    /// The endpoint that exchanges the JWT-SVID for an access token. Without one, the JWT-SVID is the token.
+    /// The endpoint that exchanges the JWT-SVID for a token. Without one, the JWT-SVID is the token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<TokenEndpoint>,
 }
 
-/// An OAuth 2.0 token endpoint (RFC 6749, section 3.2), which is always reached over HTTPS.
+/// An OAuth 2.0 token endpoint (RFC 6749, section 3.2) or an AWS STS endpoint, which is always reached over HTTPS.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TokenEndpoint {
@@ -43,6 +43,9 @@ pub struct TokenEndpoint {
     /// The `resource` parameter (RFC 8707).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resource: Option<String>,
+    /// The `RoleArn` parameter of [`GrantType::WebIdentity`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub role_arn: Option<String>,
     /// External CA that must have issued the server certificate. Defaults to the web PKI roots.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ca: Option<String>,
@@ -66,6 +69,15 @@ pub enum GrantType {
     JwtBearer,
     /// The subject token of a token exchange (RFC 8693).
     TokenExchange,
+    /// The web identity token of AWS STS's `AssumeRoleWithWebIdentity`, which issues keys instead of an access token.
+    WebIdentity,
+}
+
+impl TokenSource {
+    /// Returns whether the source issues AWS keys, and not a bearer token.
+    pub fn issues_aws_keys(&self) -> bool {
+        self.endpoint.as_ref().is_some_and(|endpoint| endpoint.grant == GrantType::WebIdentity)
+    }
 }
 
 impl TokenEndpoint {

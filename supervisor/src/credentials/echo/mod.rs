@@ -17,6 +17,7 @@ pub use self::redact::Redactor;
 pub use self::search::{EchoError, EchoScanner};
 use self::unescape::Unescaped;
 use super::Credential;
+use super::value::AwsKeys;
 use crate::protocol::message::Headers;
 
 /// Shorter secrets are not searched for, because they would match by chance.
@@ -35,8 +36,7 @@ impl Credential {
     pub(crate) fn injected_secret(&self, form: &CredentialForm) -> Option<Secret> {
         let text = || self.value.text().unwrap_or_default();
         let secret = match form {
-            // A signature identifies its key without revealing it. Only the session token is sent.
-            CredentialForm::Sigv4 { .. } => self.value.keys()?.session.as_deref()?,
+            CredentialForm::Sigv4 { .. } => return session_secret(self.value.keys()?),
             CredentialForm::Basic => basic_secret(text()),
             // Strip the scheme and parameter name, as in `Token token="s3cr3t"`.
             CredentialForm::Header { .. } => unquote(after_delimiter(after_delimiter(text(), b' '), b'=')),
@@ -44,12 +44,25 @@ impl Credential {
             CredentialForm::Svid | CredentialForm::Certificate => return None,
         };
 
-        let whole = Secret::new(secret)?;
-        match jwt_signature(secret).and_then(Secret::new) {
-            Some(signature) => Some(whole.merge(signature)),
-            None => Some(whole),
-        }
+        token_secret(secret)
     }
+}
+
+fn token_secret(token: &[u8]) -> Option<Secret> {
+    let whole = Secret::new(token)?;
+    match jwt_signature(token).and_then(Secret::new) {
+        Some(signature) => Some(whole.merge(signature)),
+        None => Some(whole),
+    }
+}
+
+/// Returns the secrets of temporary keys. Permanent keys have none in a request, because a signature does not reveal
+/// its key.
+fn session_secret(keys: &AwsKeys) -> Option<Secret> {
+    let session = token_secret(keys.session.as_deref()?);
+
+    // The secret key is not sent either, but the server may also be the STS that issued it.
+    session.into_iter().chain(Secret::new(&keys.secret)).reduce(Secret::merge)
 }
 
 /// Returns the last part of a JWT. A server may echo it beside the decoded claims, from which the token can be rebuilt.

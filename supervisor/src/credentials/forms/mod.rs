@@ -72,6 +72,23 @@ pub enum BodyAction {
 }
 
 impl BodyAction {
+    /// Returns the action that [`Injection::apply`] will return for a token, which does not depend on its value.
+    ///
+    /// # Errors
+    /// Fails if the body cannot be signed.
+    pub(crate) fn for_token(form: &CredentialForm, head: &Parts) -> Result<Self, InjectionError> {
+        let CredentialForm::Sigv4 { service, .. } = form else { return Ok(Self::Pass) };
+        Ok(Self::for_payload(sigv4::payload_hash(&head.headers, service)?.as_ref()))
+    }
+
+    fn for_payload(hash: Option<&PayloadHash>) -> Self {
+        match hash {
+            Some(hash) if hash.has_signed_chunks() => Self::SignChunks,
+            Some(_) => Self::Pass,
+            None => Self::Sign,
+        }
+    }
+
     /// Returns whether the entire body must be read before the request is sent.
     pub(crate) fn requires_buffering(self) -> bool {
         matches!(self, Self::Substitute(_) | Self::Sign)
@@ -197,13 +214,12 @@ impl Injection<'_> {
         }
 
         reject_placeholders(head)?;
-        match sigv4::payload_hash(&head.headers, service)? {
-            Some(payload) => {
-                self.sign_payload(head, &payload)?;
-                Ok(if payload.has_signed_chunks() { BodyAction::SignChunks } else { BodyAction::Pass })
-            }
-            None => Ok(BodyAction::Sign),
+        let payload = sigv4::payload_hash(&head.headers, service)?;
+        if let Some(payload) = &payload {
+            self.sign_payload(head, payload)?;
         }
+
+        Ok(BodyAction::for_payload(payload.as_ref()))
     }
 }
 

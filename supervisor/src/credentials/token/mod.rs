@@ -1,10 +1,12 @@
-//! Short-lived tokens from a workload's identity: its JWT-SVID, or an access token obtained with it.
+//! Short-lived tokens from a workload's identity: its JWT-SVID, or an access token or AWS keys obtained with it.
 //!
 //! This module does no I/O. `proxy::egress::token` fetches a token, because only a permit can dial its endpoint.
 
 mod cache;
 mod description;
 mod oauth;
+mod request;
+mod sts;
 
 use std::time::{Duration, SystemTime};
 
@@ -12,10 +14,11 @@ use http::StatusCode;
 use nova_audit::{DetailCode, Reason};
 use nova_identity::{JwtSvid, JwtSvidError};
 
-pub(crate) use self::cache::{PendingFetch, SentToken, TokenCache, TokenTerms};
+pub(crate) use self::cache::{PendingFetch, SentToken, TokenCache, TokenEntry, TokenTerms};
 pub use self::description::ErrorDescription;
 pub use self::oauth::parse_token_response;
-pub(crate) use self::oauth::token_request;
+pub(crate) use self::request::token_request;
+pub use self::sts::parse_sts_response;
 use super::{CredentialValue, Redactor};
 
 /// A shorter lifetime is an error, so that a workload cannot cause a fetch with each request.
@@ -23,7 +26,7 @@ const MIN_LIFETIME: Duration = Duration::from_secs(1);
 /// Bounds the use of a token after its issuer has stopped trusting the workload.
 const MAX_LIFETIME: Duration = Duration::from_hours(1);
 
-/// A token that is valid in a header.
+/// A bearer token or temporary AWS keys, which are valid in a header.
 pub struct Token {
     value: CredentialValue,
     /// The time from its receipt to its expiry.
@@ -50,11 +53,13 @@ pub enum TokenError {
     Endpoint { reason: Reason, decision_id: String },
     #[error("the token endpoint responded with a redirect, which is not followed; declare its final URL")]
     Redirect,
-    /// An error response. `code` is a registered OAuth error code, or else the status's usual phrase.
+    /// An error response. `code` is an error code of OAuth or STS, or else the status's usual phrase.
     #[error("the token endpoint responded with {} {code}", status.as_u16())]
     Rejected { status: StatusCode, code: &'static str, description: Option<ErrorDescription> },
     #[error("the token endpoint's response is not JSON with an access_token")]
     Malformed,
+    #[error("the token endpoint's response is not XML with AWS keys, a session token and their expiration")]
+    MalformedKeys,
     #[error("the token is not a bearer token of up to 16 KiB of visible ASCII")]
     Unusable,
     #[error("the token has already expired; check its lifetime and the node's clock")]
@@ -70,14 +75,19 @@ impl Token {
     }
 
     fn new(text: &str, lifetime: Duration) -> Result<Self, TokenError> {
-        if lifetime < MIN_LIFETIME {
-            return Err(TokenError::Expired);
-        }
         if !text.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(TokenError::Unusable);
         }
 
         let value = CredentialValue::parse(text.as_bytes()).map_err(|_| TokenError::Unusable)?;
+        Self::from_value(value, lifetime)
+    }
+
+    fn from_value(value: CredentialValue, lifetime: Duration) -> Result<Self, TokenError> {
+        if lifetime < MIN_LIFETIME {
+            return Err(TokenError::Expired);
+        }
+
         Ok(Self { value, lifetime: lifetime.min(MAX_LIFETIME) })
     }
 }
@@ -121,7 +131,9 @@ impl TokenError {
             Self::Endpoint { reason: Reason::Ceiling, .. } => DetailCode::CredentialTokenCeiling,
             Self::Endpoint { .. } | Self::Cancelled => DetailCode::CredentialTokenEndpoint,
             Self::Redirect | Self::Rejected { .. } => DetailCode::CredentialTokenRejected,
-            Self::Malformed | Self::Unusable | Self::Expired => DetailCode::CredentialTokenInvalid,
+            Self::Malformed | Self::MalformedKeys | Self::Unusable | Self::Expired => {
+                DetailCode::CredentialTokenInvalid
+            }
         }
     }
 

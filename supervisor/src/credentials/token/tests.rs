@@ -5,17 +5,32 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::{FutureExt, poll};
 use nova_engine::data::TokenSource;
-use nova_proto::ids::SpiffeId;
+use nova_proto::ids::{SpiffeId, TenantId, WorkloadId, WorkloadKey};
 use serde_json::{Value, json};
 use tokio::time::advance;
 
-use super::cache::TokenEntry;
 use super::*;
 use crate::credentials::Credential;
 
 const LIFETIME: Duration = Duration::from_secs(100);
 const ASSERTION: &str = "eyJhbGciOiJFUzI1NiJ9.eyJzdWIiOiJ4In0.Zk3q-0pT7uVw_Lm9XcB2rYd8HsN4aJe6GiK1oQf5";
 const CURRENT_TOKEN: &str = "u7Rb/2Kx+9Wm4Tz6Qa1Hd8Ns=";
+
+/// A response in the layout of AWS's API reference.
+const STS_RESPONSE: &str = r#"<AssumeRoleWithWebIdentityResponse xmlns="https://sts.amazonaws.com/doc/2011-06-15/">
+  <AssumeRoleWithWebIdentityResult>
+    <Audience>sts.amazonaws.com</Audience>
+    <AssumedRoleUser><Arn>arn:aws:sts::1:assumed-role/web/web.shop</Arn></AssumedRoleUser>
+    <Credentials>
+      <SessionToken>
+        session/a&#43;b==
+      </SessionToken>
+      <SecretAccessKey>secret</SecretAccessKey>
+      <Expiration>1970-01-01T00:15:00Z</Expiration>
+      <AccessKeyId>ASIA1</AccessKeyId>
+    </Credentials>
+  </AssumeRoleWithWebIdentityResult>
+</AssumeRoleWithWebIdentityResponse>"#;
 
 fn entry(cache: &TokenCache, workload: &str, audience: &str) -> Arc<TokenEntry> {
     let workload = SpiffeId::new(format!("spiffe://nova.test/t/t/w/{workload}")).unwrap();
@@ -42,6 +57,11 @@ fn send(entry: &Arc<TokenEntry>) -> SentToken {
 
 fn lifetime_secs(body: &str) -> Result<u64, TokenError> {
     parse_token_response(StatusCode::OK, body.as_bytes(), Redactor::default()).map(|token| token.lifetime.as_secs())
+}
+
+fn sts_response(status: StatusCode, body: &str) -> Result<Token, TokenError> {
+    let redactor = Redactor { assertion: ASSERTION, current: None };
+    parse_sts_response(status, body.as_bytes(), redactor, SystemTime::UNIX_EPOCH)
 }
 
 fn rejection(body: &Value) -> TokenError {
@@ -242,4 +262,68 @@ fn bounds_and_escapes_description() {
         let description = description(&unit.repeat(10_000));
         assert!(description.len() == 515 && description.ends_with("..."), "{description}");
     }
+}
+
+#[test]
+fn reads_sts_keys() {
+    for (expiration, lifetime) in [("00:15:00Z", 900), ("00:15:00.123456789Z", 900), ("12:00:00Z", 3600)] {
+        let token = sts_response(StatusCode::OK, &STS_RESPONSE.replace("00:15:00Z", expiration)).unwrap();
+        assert_eq!(token.lifetime.as_secs(), lifetime);
+
+        let expected = CredentialValue::from_session("ASIA1", "secret", "session/a+b==").unwrap();
+        assert!(token.value == expected);
+    }
+}
+
+#[test]
+fn rejects_unusable_sts_responses() {
+    let oversized = "a".repeat(16 * 1024);
+    for (from, to, expected) in [
+        ("00:15:00Z", "00:00:00Z", TokenError::Expired),
+        ("1970-01-01T00:15:00Z", "900", TokenError::MalformedKeys),
+        ("SessionToken", "Other", TokenError::MalformedKeys),
+        (">secret<", "><", TokenError::MalformedKeys),
+        ("ASIA1", "ASIA1&#13;&#10;X-Admin: 1", TokenError::MalformedKeys),
+        ("session/", "session<!-- -->/", TokenError::MalformedKeys),
+        ("session/", &oversized, TokenError::MalformedKeys),
+        ("</Credentials>", "", TokenError::MalformedKeys),
+        (
+            "<AssumeRoleWithWebIdentityResponse",
+            "<!DOCTYPE a [<!ENTITY b 'c'>]><AssumeRoleWithWebIdentityResponse",
+            TokenError::MalformedKeys,
+        ),
+    ] {
+        assert_eq!(sts_response(StatusCode::OK, &STS_RESPONSE.replace(from, to)).err(), Some(expected), "{from}");
+    }
+}
+
+#[test]
+fn bounds_xml_complexity() {
+    let nested = "<a>".repeat(20_000);
+    let siblings = "<a/>".repeat(256);
+    let attributes: Vec<_> = (0..256).map(|index| format!("a{index}=''")).collect();
+
+    for padding in [nested, siblings, format!("<a {}/>", attributes.join(" "))] {
+        let padded = STS_RESPONSE.replace("<Credentials>", &format!("{padding}<Credentials>"));
+        assert_eq!(sts_response(StatusCode::OK, &padded).err(), Some(TokenError::MalformedKeys));
+    }
+}
+
+#[test]
+fn reads_sts_errors() {
+    let body = format!(
+        "<ErrorResponse><Error><Type>Sender</Type><Code>InvalidIdentityToken</Code>\
+         <Message>Couldn&apos;t verify {ASSERTION}</Message></Error></ErrorResponse>"
+    );
+    let error = sts_response(StatusCode::BAD_REQUEST, &body).err().unwrap();
+
+    assert_eq!(error.guest_message(), "the token endpoint responded with 400 InvalidIdentityToken");
+    assert_eq!(error.description().unwrap().as_str(), "Couldn't verify [redacted]");
+}
+
+#[test]
+fn session_name_fits_sts() {
+    let label = "a".repeat(63);
+    let workload = WorkloadKey { tenant: TenantId::new(&label).unwrap(), name: WorkloadId::new(&label).unwrap() };
+    assert_eq!(sts::session_name(&workload), format!("{label}."));
 }

@@ -3,9 +3,11 @@
 //! A request whose permit grants no credential is rejected if its head contains a placeholder, regardless of
 //! destination. Errors are denial reasons, whose detail is added to the audit record.
 
+use std::slice;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use bytes::Bytes;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, header};
 use nova_audit::{DetailCode, Reason};
@@ -13,11 +15,12 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::GuestConnection;
 use super::filter::Refusal;
-use super::token::CachedToken;
 use crate::audit::Record;
 use crate::authz::{GrantedToken, Permit};
 use crate::conn::body::{BufferBodyError, RequestBody};
-use crate::credentials::{BodyAction, GrantedCredential, Injection, InjectionError, Secret, find_in_head};
+use crate::credentials::{
+    BodyAction, GrantedCredential, Injection, InjectionError, Secret, SentToken, TokenEntry, find_in_head,
+};
 use crate::dial::OutboundRequest;
 use crate::protocol::message::{Headers, Message, RequestParts};
 use crate::proxy::copy::ForwardRequest;
@@ -28,6 +31,18 @@ const OTHER_RULE_MESSAGE: &str = "the request has a secret's placeholder, but no
     that secret; send it without the placeholder, or have a rule allow it";
 const PLAINTEXT_MESSAGE: &str =
     "the request has a secret's placeholder, but secrets are sent only over TLS; use https://";
+
+/// A request body that injection may still have to process.
+enum PendingBody {
+    Streamed(RequestBody),
+    Buffered { bytes: Vec<u8>, buffer_permit: OwnedSemaphorePermit },
+}
+
+/// The token for one request.
+struct CachedToken {
+    granted: GrantedCredential,
+    sent: SentToken,
+}
 
 /// Injects the permit's stored values into the request head and returns the processing that the body still needs.
 ///
@@ -43,11 +58,12 @@ pub(super) fn inject(
     if let Some(certificate) = permit.certificate() {
         record.mark_injected(certificate.name());
     }
-    if permit.token().is_some() {
-        return Ok((body, BodyAction::Pass));
+    if let Some(token) = permit.token() {
+        let body_action = head.edit_parts(|head| BodyAction::for_token(&token.form, head));
+        return Ok((body, body_action.map_err(|error| reject(error, record))?));
     }
 
-    let Some(injection) = injection_for(permit) else {
+    let Some(injection) = injection_for(permit.credentials()) else {
         require_no_placeholder(permit, head, refusal, record)?;
         return Ok((body, BodyAction::Pass));
     };
@@ -84,7 +100,7 @@ fn require_no_placeholder(
     Err(reject_placeholder(permit, &name, refusal, record))
 }
 
-/// Injects the permit's token, or else buffers the body if necessary and substitutes its placeholders or signs it.
+/// Performs the steps of injection that wait: for a body that must be buffered, and for the permit's token.
 pub(super) async fn complete_injection<R: OutboundRequest>(
     guest: &GuestConnection,
     permit: &Permit,
@@ -92,39 +108,71 @@ pub(super) async fn complete_injection<R: OutboundRequest>(
     body_action: BodyAction,
     record: &mut Record,
 ) -> Result<ForwardRequest<R>, Reason> {
-    if let Some(token) = permit.token() {
-        return inject_token(guest, permit, token, forward, record).await;
-    }
+    let Message { mut head, body } = forward.request.into_message();
 
-    let injection = match injection_for(permit) {
-        Some(injection) if body_action.requires_buffering() => injection,
-        _ => return Ok(forward),
+    // The fetch starts before a slow upload can outlast the permit, and the token is read after it, so that it is fresh.
+    let entry = permit.token().map(|granted| guest.egress.tokens.entry(permit, granted, &guest.endpoint));
+    let body = if body_action.requires_buffering() {
+        buffer_body(guest, body, record).await?
+    } else {
+        PendingBody::Streamed(body)
+    };
+    let token = match permit.token().zip(entry) {
+        Some((granted, entry)) => Some(wait_for_token(granted, entry, record).await?),
+        None => None,
     };
 
-    let Message { mut head, body } = forward.request.into_message();
-    let (bytes, buffer_permit) = buffer_body(guest, body, record).await?;
-
-    // The policy may have changed while the body was being read.
-    if !guest.egress.decider.still_allows(permit, &guest.endpoint) {
+    // The policy may have changed during either wait.
+    let decider = &guest.egress.decider;
+    if !decider.still_allows(permit, &guest.endpoint) {
         return Err(Reason::PolicyRevoked);
     }
 
-    // Signatures include the send time, so refresh it.
-    let injection = Injection { now: SystemTime::now(), ..injection };
-    let bytes = match body_action {
-        BodyAction::Substitute(kind) => {
-            if injection.is_used_by_body(&bytes) {
-                record.mark_injected(injection.credential.name());
-            }
-            let limit = guest.spec.limits.max_buffered_body_bytes;
-            head.edit_parts(|head| injection.substitute_body(head, kind, bytes, limit))
+    let granted = token.as_ref().map_or(permit.credentials(), |token| slice::from_ref(&token.granted));
+    let injection = injection_for(granted).ok_or_else(|| reject(InjectionError::Form, record))?;
+
+    let mut secret = forward.secret;
+    if token.is_some() {
+        head.edit_parts(|head| injection.apply(head)).map_err(|error| reject(error, record))?;
+        record.mark_injected(injection.credential.name());
+        secret = prepare_leak_check(granted, head.headers_mut());
+    }
+
+    let body = match body {
+        PendingBody::Streamed(body) if body_action == BodyAction::SignChunks => {
+            head.edit_parts(|head| injection.chunk_signer(head)).map(|signer| body.signed_by(signer))
         }
-        _ => head.edit_parts(|head| injection.sign(head, &bytes)).map(|()| bytes.into()),
+        PendingBody::Streamed(body) => Ok(body),
+        PendingBody::Buffered { bytes, buffer_permit } => {
+            let bytes = head.edit_parts(|head| process_body(guest, injection, head, bytes, body_action, record));
+            bytes.map(|bytes| RequestBody::buffered(bytes, &forward.meter, buffer_permit))
+        }
+    };
+    let body = body.map_err(|error| reject(error, record))?;
+
+    let request = R::from_message(Message { head, body });
+    let token = token.map(|token| Box::new(token.sent));
+    Ok(ForwardRequest { request, secret, token, ..forward })
+}
+
+/// Substitutes the placeholders in a buffered body, or signs the request with it.
+fn process_body(
+    guest: &GuestConnection,
+    injection: Injection<'_>,
+    head: &mut Parts,
+    bytes: Vec<u8>,
+    body_action: BodyAction,
+    record: &mut Record,
+) -> Result<Bytes, InjectionError> {
+    let BodyAction::Substitute(kind) = body_action else {
+        injection.sign(head, &bytes)?;
+        return Ok(bytes.into());
     };
 
-    let bytes = bytes.map_err(|error| reject(error, record))?;
-    let body = RequestBody::buffered(bytes, &forward.meter, buffer_permit);
-    Ok(ForwardRequest { request: R::from_message(Message { head, body }), ..forward })
+    if injection.is_used_by_body(&bytes) {
+        record.mark_injected(injection.credential.name());
+    }
+    injection.substitute_body(head, kind, bytes, guest.spec.limits.max_buffered_body_bytes)
 }
 
 /// Returns the secret that the response must not echo, and disables response compression, which would hide it.
@@ -139,42 +187,23 @@ pub(super) fn prepare_leak_check(injected: &[GrantedCredential], headers: &mut i
     Some(Arc::new(secret))
 }
 
-async fn inject_token<R: OutboundRequest>(
-    guest: &GuestConnection,
-    permit: &Permit,
+async fn wait_for_token(
     token: &GrantedToken,
-    forward: ForwardRequest<R>,
+    entry: Arc<TokenEntry>,
     record: &mut Record,
-) -> Result<ForwardRequest<R>, Reason> {
-    let CachedToken { credential, sent } =
-        guest.egress.tokens.get(permit, token, &guest.endpoint).await.map_err(|error| {
-            record.set_detail(error.detail());
-            record.set_fault(format!("credential {} has no token: {}", token.name, error.guest_message()));
-            error.reason()
-        })?;
+) -> Result<CachedToken, Reason> {
+    let credential = entry.token().await.map_err(|error| {
+        record.set_detail(error.detail());
+        record.set_fault(format!("credential {} has no token: {}", token.name, error.guest_message()));
+        error.reason()
+    })?;
 
-    // The policy may have changed while the token was being fetched.
-    let decider = &guest.egress.decider;
-    if !decider.still_allows(permit, &guest.endpoint) {
-        return Err(Reason::PolicyRevoked);
-    }
-
-    let Message { mut head, body } = forward.request.into_message();
-    let injection = Injection { credential: &credential, form: &token.form, additional: &[], now: SystemTime::now() };
-    head.edit_parts(|head| injection.apply(head)).map_err(|error| reject(error, record))?;
-    record.mark_injected(&token.name);
-
-    let secret = prepare_leak_check(&[GrantedCredential { credential, form: token.form.clone() }], head.headers_mut());
-    Ok(ForwardRequest {
-        request: R::from_message(Message { head, body }),
-        secret,
-        token: Some(Box::new(sent)),
-        ..forward
-    })
+    let sent = SentToken::new(entry, &credential);
+    Ok(CachedToken { granted: GrantedCredential { credential, form: token.form.clone() }, sent })
 }
 
-fn injection_for(permit: &Permit) -> Option<Injection<'_>> {
-    let (first, additional) = permit.credentials().split_first()?;
+fn injection_for(granted: &[GrantedCredential]) -> Option<Injection<'_>> {
+    let (first, additional) = granted.split_first()?;
     Some(Injection { credential: &first.credential, form: &first.form, additional, now: SystemTime::now() })
 }
 
@@ -224,13 +253,13 @@ async fn buffer_body(
     guest: &GuestConnection,
     mut body: RequestBody,
     record: &mut Record,
-) -> Result<(Vec<u8>, OwnedSemaphorePermit), Reason> {
+) -> Result<PendingBody, Reason> {
     let semaphore = Arc::clone(&guest.endpoint.buffered_bodies);
     // A permit holder must make progress within this time, so the same timeout bounds the wait for a permit.
     let buffer_permit = tokio::time::timeout(guest.spec.limits.body_timeout, semaphore.acquire_owned()).await;
     let buffer_permit = buffer_permit.map_err(|_| Reason::BodyTimeout)?.map_err(|_| Reason::EndpointNotReady)?;
     match body.read(guest.spec.limits.max_buffered_body_bytes).await {
-        Ok(bytes) => Ok((bytes, buffer_permit)),
+        Ok(bytes) => Ok(PendingBody::Buffered { bytes, buffer_permit }),
         Err(BufferBodyError::TooLong) => {
             drop(buffer_permit);
             body.discard().await;

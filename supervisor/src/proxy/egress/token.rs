@@ -11,14 +11,15 @@ use std::time::{Duration, SystemTime};
 
 use nova_alloc::with_wipe_on_free;
 use nova_audit::{Direction, Reason, RecordKind};
-use nova_engine::data::{TokenEndpoint, TokenSource};
+use nova_engine::data::{GrantType, TokenEndpoint, TokenSource};
 use nova_identity::{IdentityRequest, IdentitySource};
 
 use crate::audit::{AuditSink, Record};
 use crate::authz::{GrantedToken, Permit};
 use crate::cause::log_cause;
 use crate::credentials::{
-    Credential, Credentials, PendingFetch, Redactor, SentToken, Token, TokenError, parse_token_response, token_request,
+    Credential, Credentials, PendingFetch, Redactor, Token, TokenEntry, TokenError, parse_sts_response,
+    parse_token_response, token_request,
 };
 use crate::dial::Dialer;
 use crate::endpoint::Endpoint;
@@ -42,12 +43,6 @@ pub(crate) struct TokenClient {
     pub(crate) audit: Arc<AuditSink>,
 }
 
-/// A token for one request.
-pub(super) struct CachedToken {
-    pub(super) credential: Arc<Credential>,
-    pub(super) sent: SentToken,
-}
-
 /// One attempt to obtain a token.
 struct Fetch {
     client: TokenClient,
@@ -60,13 +55,10 @@ struct Fetch {
 }
 
 impl TokenClient {
-    /// Returns the token that `permit` has `granted` to `caller`, and starts its renewal if that is due.
-    pub(super) async fn get(
-        &self,
-        permit: &Permit,
-        granted: &GrantedToken,
-        caller: &Arc<Endpoint>,
-    ) -> Result<CachedToken, TokenError> {
+    /// Returns the cache entry of the token that `permit` has `granted` to `caller`, and starts a fetch if one is due.
+    ///
+    /// `permit` must have just been issued. An old one could fetch under terms that the policy has since withdrawn.
+    pub(super) fn entry(&self, permit: &Permit, granted: &GrantedToken, caller: &Arc<Endpoint>) -> Arc<TokenEntry> {
         let GrantedToken { name, terms, .. } = granted;
         let entry = uncharged(|| self.credentials.tokens().entry(&caller.spec().workload.spiffe_id, name, terms));
 
@@ -83,9 +75,7 @@ impl TokenClient {
             tokio::task::spawn_local(fetch.complete(pending));
         }
 
-        let credential = entry.token().await?;
-        let sent = SentToken::new(entry, &credential);
-        Ok(CachedToken { credential, sent })
+        entry
     }
 }
 
@@ -93,7 +83,7 @@ impl Fetch {
     async fn complete(self, pending: PendingFetch) {
         let current = pending.current_token();
 
-        // The buffers of hyper, rustls and serde_json hold the JWT-SVID and the access token.
+        // The buffers of hyper, rustls and the parsers hold the JWT-SVID and the token.
         let mut fetching = Box::pin(self.run(current.as_deref()));
         let result = poll_fn(|cx| with_wipe_on_free(|| fetching.as_mut().poll(cx))).await;
 
@@ -111,7 +101,10 @@ impl Fetch {
 
         let response = response.map_err(|reason| TokenError::Endpoint { reason, decision_id })?;
         let redactor = Redactor { assertion: &svid.token, current };
-        parse_token_response(response.status, &response.body, redactor)
+        match endpoint.grant {
+            GrantType::WebIdentity => parse_sts_response(response.status, &response.body, redactor, SystemTime::now()),
+            _ => parse_token_response(response.status, &response.body, redactor),
+        }
     }
 
     fn open_record(&self, endpoint: &TokenEndpoint) -> Record {
@@ -128,7 +121,7 @@ impl Fetch {
         assertion: &str,
         mut record: Record,
     ) -> Result<FetchResponse, Reason> {
-        let Ok(request) = token_request(endpoint, assertion) else {
+        let Ok(request) = token_request(endpoint, &self.caller.spec().workload.key(), assertion) else {
             record.deny(Reason::BadPath);
             return Err(Reason::BadPath);
         };

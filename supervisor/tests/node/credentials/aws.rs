@@ -5,12 +5,12 @@ use nova_testkit::{Node, POD_X, header, read_head, read_response};
 
 use super::support::{AWS, SESSION, get, plan, post, upstream};
 
-fn sha256(text: &str) -> String {
+pub(super) fn sha256(text: &str) -> String {
     hex::encode(digest::digest(&digest::SHA256, text.as_bytes()))
 }
 
 /// Computes the expected `Authorization` header for `request`, following the SigV4 specification.
-fn expected_authorization(request: &str, payload: &str, service: &str, path: &str, query: &str) -> String {
+pub(super) fn expected_authorization(request: &str, payload: &str, service: &str, path: &str, query: &str) -> String {
     let field = |name: &str| header(request, name).unwrap_or_default();
     let authorization = field("authorization");
     let signed_headers = authorization.split("SignedHeaders=").nth(1).and_then(|rest| rest.split(',').next()).unwrap();

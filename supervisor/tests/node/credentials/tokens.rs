@@ -4,6 +4,7 @@
 use std::io::Write;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Barrier};
+use std::time::{Duration, SystemTime};
 
 use nova_testkit::http::h2::{H2Conn, find_field};
 use nova_testkit::pki::fake_spire::FakeSpireAgent;
@@ -16,7 +17,8 @@ use nova_testkit::{
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::support::{get, post};
+use super::aws::{expected_authorization, sha256};
+use super::support::{AWS, SESSION, get, post};
 use crate::identity::secrecy::contains_secret;
 use crate::identity::status::start_agent;
 
@@ -44,6 +46,7 @@ const FROM_TO: &str =
 
 struct Fixture {
     node: Node,
+    rules: String,
     agent: FakeSpireAgent,
     _agent_dir: TempDir,
 }
@@ -58,8 +61,9 @@ impl Fixture {
         agent.set_jwt_svid("spiffe://nova.test/t/t/w/x", JWT_OF_X);
         agent.set_jwt_svid("spiffe://nova.test/t/t/w/b", JWT_OF_B);
 
+        let rules = options.rules.clone();
         let node = Node::start_with(NodeOptions { identity, ..options });
-        Self { node, agent, _agent_dir: agent_dir }
+        Self { node, rules, agent, _agent_dir: agent_dir }
     }
 
     fn api(&self) -> Upstream {
@@ -111,7 +115,7 @@ impl Fixture {
 
     fn publish_settings(&self, settings: Value) {
         let tenants = json!({"t": settings});
-        self.node.publish_modified(&rules(), |data| data.tenants = serde_json::from_value(tenants.clone()).unwrap());
+        self.node.publish_modified(&self.rules, |data| data.tenants = serde_json::from_value(tenants.clone()).unwrap());
     }
 }
 
@@ -121,6 +125,15 @@ fn rules() -> String {
 
 fn rules_with_endpoint(patch: Value) -> String {
     yaml_patch::edit(&rules(), json!({"credentials": {"cloud": {"token": {"endpoint": patch}}}}))
+}
+
+/// Returns a node on which `cloud` signs requests to `service` with keys from STS.
+fn sts_options(service: &str) -> NodeOptions {
+    let form = format!("form: sigv4\n    region: eu-west-1\n    service: {service}");
+    let grant = "grant: web_identity, role_arn: 'arn:aws:iam::1:role/a'";
+
+    let rules = rules().replace("form: bearer", &form).replace("grant: jwt_bearer, scope: 'read a&b'", grant);
+    NodeOptions { rules, ..options() }
 }
 
 /// Returns a node on which `service-a` lists no credential.
@@ -141,6 +154,15 @@ fn issue(number: usize) -> String {
 
 fn issue_for(number: usize, seconds: u64) -> String {
     response("200 OK", &json!({"access_token": format!("access-token-{number}"), "expires_in": seconds}))
+}
+
+fn issue_keys(_number: usize) -> String {
+    let expiration = humantime::format_rfc3339(SystemTime::now() + Duration::from_hours(1));
+    let body = format!(
+        "<Response><Credentials><AccessKeyId>AKIDEXAMPLE</AccessKeyId><SecretAccessKey>{AWS}</SecretAccessKey>\
+         <SessionToken>{SESSION}</SessionToken><Expiration>{expiration}</Expiration></Credentials></Response>"
+    );
+    format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len())
 }
 
 #[test]
@@ -443,7 +465,16 @@ fn token_endpoint_passes_ssrf_guard() {
 
 #[test]
 fn ceiling_forbids_token_endpoint() {
-    let fixture = Fixture::start();
+    assert_ceiling_applies(options(), issue);
+}
+
+#[test]
+fn ceiling_forbids_sts_endpoint() {
+    assert_ceiling_applies(sts_options("s3"), issue_keys);
+}
+
+fn assert_ceiling_applies(options: NodeOptions, issue: fn(usize) -> String) {
+    let fixture = Fixture::start_with(options);
     let api = fixture.api();
     let endpoint = fixture.endpoint(issue);
     fixture.authorization(&api, POD_X);
@@ -467,6 +498,92 @@ fn blocks_echoed_tokens() {
         let blocked = fixture.call(POD_X, path);
         assert_eq!(blocked.status, 502, "{echo}");
         assert_fields(&fixture.node.egress_record(&blocked), &[("reason", "credential_echoed")]);
+    }
+}
+
+#[test]
+fn signs_buffered_body_with_sts_keys() {
+    let fixture = Fixture::start_with(sts_options("dynamodb"));
+    let api = fixture.api();
+    let endpoint = fixture.endpoint(issue_keys);
+
+    let own_signature = "Authorization: AWS4-HMAC-SHA256 Credential=dummy\r\nX-Amz-Security-Token: dummy\r\n";
+    let request = post("api.test", &format!("{own_signature}Expect: 100-continue\r\n"), "body");
+    let mut link = fixture.node.connect_proxy(POD_X);
+    link.send(request.strip_suffix("body").unwrap());
+    assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 100"));
+    assert_eq!(link.round_trip("body").status, 200);
+
+    let request = api.received().remove(0);
+    let expected = expected_authorization(&request, &sha256("body"), "dynamodb", "/v1/x", "");
+    assert_eq!(header(&request, "authorization"), Some(expected));
+    assert_eq!(header(&request, "x-amz-security-token").as_deref(), Some(SESSION));
+    assert!(request.ends_with("\r\n\r\nbody"), "{request}");
+
+    let form = format!(
+        "Action=AssumeRoleWithWebIdentity&Version=2011-06-15&WebIdentityToken={JWT_OF_X}\
+         &RoleArn=arn%3Aaws%3Aiam%3A%3A1%3Arole%2Fa&RoleSessionName=x.t"
+    );
+    let sts_request = endpoint.log.requests().remove(0);
+    assert!(sts_request.head.ends_with(&form), "{sts_request:?}");
+}
+
+#[test]
+fn held_upload_fetches_nothing_after_revocation() {
+    let fixture = Fixture::start_with(sts_options("dynamodb"));
+    let api = fixture.api();
+    let endpoint = fixture.endpoint(issue_keys);
+    fixture.authorization(&api, POD_X);
+
+    let request = post("api.test", "Expect: 100-continue\r\n", "body");
+    let mut link = fixture.node.connect_proxy(POD_X);
+    link.send(request.strip_suffix("body").unwrap());
+    assert!(read_head(&mut link).unwrap().starts_with("HTTP/1.1 100"));
+
+    fixture.node.publish(&fixture.rules.replace("role/a", "role/b"));
+    fixture.authorization(&api, POD_X);
+    assert_eq!(link.round_trip("body").status, 403);
+    fixture.authorization(&api, POD_X);
+
+    let requests = endpoint.log.requests();
+    let has_old_role: Vec<_> = requests.iter().map(|request| request.head.contains("role%2Fa")).collect();
+    assert_eq!(has_old_role, [true, false]);
+}
+
+#[test]
+fn signs_chunks_with_sts_keys() {
+    const PAYLOAD: &str = "STREAMING-AWS4-HMAC-SHA256-PAYLOAD";
+    let fixture = Fixture::start_with(sts_options("s3"));
+    let api = fixture.api();
+    let _endpoint = fixture.endpoint(issue_keys);
+
+    let dummy = "0".repeat(64);
+    let body = format!("5;chunk-signature={dummy}\r\nhello\r\n0;chunk-signature={dummy}\r\n\r\n");
+    let upload = post("api.test", &format!("X-Amz-Content-Sha256: {PAYLOAD}\r\n"), &body);
+    assert_eq!(fixture.node.send_egress(upload).status, 200);
+
+    let request = api.received().remove(0);
+    assert_eq!(header(&request, "authorization"), Some(expected_authorization(&request, PAYLOAD, "s3", "/v1/x", "")));
+    assert!(request.contains("hello") && !request.contains(&dummy), "{request}");
+}
+
+#[test]
+fn sts_keys_reach_neither_guest_nor_log() {
+    let fixture = Fixture::start_with(NodeOptions { log: "trace", ..sts_options("s3") });
+    let _endpoint = fixture.endpoint(issue_keys);
+    let secrets = [SESSION, AWS];
+    let _api = fixture
+        .server(80, "api.test", move |number| response(&format!("200 OK\r\nX-Echo: {}", secrets[number]), &json!({})));
+
+    for secret in secrets {
+        let blocked = fixture.call(POD_X, "/v1/x");
+        assert_eq!(blocked.status, 502, "{secret}");
+        assert_fields(&fixture.node.egress_record(&blocked), &[("reason", "credential_echoed")]);
+    }
+
+    let output = format!("{}{:?}", fixture.node.log(), fixture.node.audit_records());
+    for secret in [SESSION, AWS, JWT_OF_X] {
+        assert!(!contains_secret(output.as_bytes(), secret.as_bytes()), "{secret}");
     }
 }
 

@@ -52,6 +52,17 @@ fn holds_each_token_change() {
 }
 
 #[test]
+fn holds_change_of_role() {
+    let with_role = |role: &str| {
+        let grant = format!("grant: web_identity, role_arn: 'arn:aws:iam::1:role/{role}'");
+        let live = live().edit("grant: jwt_bearer, scope: a b", &grant);
+        live.edit("cloud, tenant: t, form: bearer", "cloud, tenant: t, form: sigv4, region: r, service: s3")
+    };
+
+    assert_eq!(details(&with_role("reader"), &with_role("admin")), ["changes token.endpoint.role_arn"]);
+}
+
+#[test]
 fn holds_each_spiffe_id_change() {
     for port in ["a.test, port: 443", "a.test, port: 6379"] {
         let with = |id: &str| match id {
