@@ -9,11 +9,11 @@ from authlib.oauth2.rfc6749 import ClientCredentialsGrant, ClientMixin, InvalidR
 from authlib.oauth2.rfc7523 import JWTBearerClientAssertion, JWTBearerGrant
 from flask import Flask, request
 
-TOKEN_URL = "https://login.cloud.example/token"
+ISSUER = "https://login.cloud.example"
 CLAIMS = {
     "iss": {"essential": True, "value": "https://oidc.example.org"},
     "sub": {"essential": True},
-    "aud": {"essential": True, "value": TOKEN_URL},
+    "aud": {"essential": True, "value": ISSUER},
     "exp": {"essential": True},
 }
 
@@ -118,7 +118,7 @@ def reports():
 
 
 server = AuthorizationServer(app, query_client=Client, save_token=save_token)
-server.register_client_auth_method(ClientAssertion.CLIENT_AUTH_METHOD, ClientAssertion(TOKEN_URL))
+server.register_client_auth_method(ClientAssertion.CLIENT_AUTH_METHOD, ClientAssertion(ISSUER))
 for grant in [AssertionGrant, ClientGrant, ExchangeGrant]:
     server.register_grant(grant)
 
