@@ -8,7 +8,7 @@ use super::prerequisites::HostRequirement::{self, Kata, Root, UserNamespaces};
 use super::prerequisites::{Prerequisite, Tier};
 use crate::tools::ToolSet::{
     self, Agents, Arm64, Cluster, Collector, Dist, Images, Installation, Interop, Kubernetes, Kvm, Lab, Memcheck,
-    Microvm, Namespaces, Nova, Registry, Spire, Switch, Systemd,
+    Microvm, Namespaces, Nova, Registry, Spire, Switch, Systemd, TokenServers,
 };
 
 /// The package of the whole-system tests, which has a module for each front end.
@@ -41,7 +41,7 @@ pub(super) const SUITES: &[Group] = &[
     suite("two-nodes",   Tier::All, &[Root], &[Namespaces, Lab, Interop, Spire, Kubernetes, Cluster]),
     suite("kata",        Tier::All, &[Root, Kata], &[Namespaces, Lab, Interop, Microvm, Nova, Installation, Kubernetes, Cluster, Kvm]),
     suite("package",     Tier::All, &[Root, UserNamespaces], &[Namespaces, Lab, Microvm, Nova, Dist, Systemd, Installation, Collector]),
-    suite("platform",    Tier::All, &[Root], &[Namespaces, Lab, Interop, Microvm, Nova, Spire, Switch, Installation]),
+    suite("platform",    Tier::All, &[Root], &[Namespaces, Lab, Interop, Microvm, Nova, Spire, Switch, Installation, TokenServers]),
     suite("kvm",         Tier::All, &[Root], &[Microvm, Nova, Kvm]),
     suite("arm64",       Tier::All, &[Root], &[Microvm, Arm64]),
     suite("mutations",   Tier::All, &[Root, UserNamespaces], &[Namespaces, Lab, Interop, Microvm, Nova, Registry]),

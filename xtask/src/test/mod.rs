@@ -390,6 +390,7 @@ mod tests {
                     ToolSet::Dist,
                     ToolSet::Systemd,
                     ToolSet::Kvm,
+                    ToolSet::TokenServers,
                 ]
                 .contains(need)
             });

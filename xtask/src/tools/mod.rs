@@ -16,7 +16,7 @@ use anyhow::Context;
 use self::Tool::{Cached, GoClients, Kernel, Library, NodePackages, Package, Packages};
 use self::ToolSet::{
     Agents, Arm64, Bench, Build, BundleServer, Cluster, Collector, Dist, Images, Installation, Interop, Kubernetes,
-    Kvm, Lab, LocalDemo, Memcheck, Microvm, Namespaces, Nova, Registry, Spire, Switch, Systemd,
+    Kvm, Lab, LocalDemo, Memcheck, Microvm, Namespaces, Nova, Registry, Spire, Switch, Systemd, TokenServers,
 };
 use self::packages::PackageSet;
 use self::pinned::Pinned;
@@ -50,6 +50,8 @@ pub(crate) enum ToolSet {
     Interop,
     /// The SPIRE server and agent
     Spire,
+    /// Keycloak, MinIO and boto3
+    TokenServers,
     /// A Kubernetes node, kubectl and helm
     Kubernetes,
     /// The rest of a Kubernetes cluster, and the tools that build its images
@@ -94,7 +96,7 @@ pub(crate) enum Tool {
 pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     // The guest programs are static.
     (&[Build, Lab, Nova], Library("libc.a", "libc6-dev")),
-    (&[Lab, Microvm], Package("curl", "curl")),
+    (&[Lab, Microvm, TokenServers], Package("curl", "curl")),
     (&[Namespaces], Package("ip", "iproute2")),
     (&[Interop, Microvm, Switch], Package("ping", "iputils-ping")),
     (&[Lab, Kvm], Package("openssl", "openssl")),
@@ -104,7 +106,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Interop, Microvm, Registry], Package("busybox", "busybox-static")),
     (&[Bench], Package("haproxy", "haproxy")),
     (&[Bench], Cached(&pinned::ENVOY)),
-    (&[Agents, Bench, Interop], Package("pip3", "python3-pip")),
+    (&[Agents, Bench, Interop, TokenServers], Package("pip3", "python3-pip")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/requests/api.py", "python3-requests")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/jsonschema/validators.py", "python3-jsonschema")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/authlib/consts.py", "python3-authlib")),
@@ -129,7 +131,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Agents, Interop], Package("npm", "npm")),
     (&[Images, Interop, Nova], Package("git", "git")),
     // The JDK is needed because the Java clients run from source.
-    (&[Images, Interop], Package("javac", "default-jdk-headless")),
+    (&[Images, Interop, TokenServers], Package("javac", "default-jdk-headless")),
     (&[Memcheck], Package("valgrind", "valgrind")),
     (&[Switch], Package("ovs-vswitchd", "openvswitch-switch")),
     (&[Switch], Package("ethtool", "ethtool")),
@@ -174,6 +176,9 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     // The example node agent has the same dependencies.
     (&[Installation, Interop], GoClients),
     (&[Spire], Cached(&pinned::SPIRE)),
+    (&[TokenServers], Cached(&pinned::KEYCLOAK)),
+    (&[TokenServers], Cached(&pinned::MINIO)),
+    (&[TokenServers], Packages(&packages::BOTO3)),
     (&[Kubernetes], NodePackages),
     (&[Kubernetes], Cached(&pinned::KUBERNETES)),
     (&[Kubernetes], Cached(&pinned::KUBECTL)),

@@ -25,6 +25,8 @@ pub(crate) const CODEX: PackageSet =
     PackageSet { name: "codex", registry: Registry::Npm, packages: &[("@openai/codex", "0.177.4")] };
 pub(crate) const AIDER: PackageSet =
     PackageSet { name: "aider", registry: Registry::PyPi, packages: &[("aider-chat", "0.86.2")] };
+pub(crate) const BOTO3: PackageSet =
+    PackageSet { name: "boto3", registry: Registry::PyPi, packages: &[("boto3", "1.45.15")] };
 /// Keep this at the newest release. Git gains settings that run programs, such as `hook.*` in 2.54.
 pub(crate) const GIT: PackageSet =
     PackageSet { name: "newest-git", registry: Registry::Conda, packages: &[("git", "2.56.0")] };
