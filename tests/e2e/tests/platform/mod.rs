@@ -13,7 +13,7 @@ use crate::source::root;
 /// Ends a scenario that waits forever, as the guide's loops would.
 pub(crate) const TIMEOUT_SECONDS: &str = "600";
 const GUIDE_DIR: &str = "share/doc/nova-runtime/docs/node";
-const GUIDES: [&str; 3] = ["protocol.md", "identity.md", "kata.md"];
+const GUIDES: [&str; 4] = ["protocol.md", "identity.md", "tokens.md", "kata.md"];
 const SCRIPTS: &str = "tests/e2e/tests/platform";
 
 #[test]
@@ -26,6 +26,12 @@ fn go_agent_serves_four_users() {
 #[ignore = "needs root, an installation, SPIRE and interop tools (nginx, Authlib)"]
 fn identity_guide_runs() {
     run_scenario("identity.sh");
+}
+
+#[test]
+#[ignore = "platform: needs SPIRE, Keycloak, MinIO and boto3"]
+fn tokens_guide_runs() {
+    run_scenario("tokens.sh");
 }
 
 #[test]

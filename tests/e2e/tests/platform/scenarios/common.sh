@@ -1,4 +1,4 @@
-# Sourced by each scenario. guide.sh has a function for each section of docs/node/{protocol,identity,kata}.md.
+# Sourced by each scenario. guide.sh has a function for each section of docs/node/{protocol,identity,tokens,kata}.md.
 set -Eeuo pipefail
 
 scenarios=$(dirname "$0")
@@ -105,6 +105,20 @@ spire() {
 # configure TOML: appends to the configuration of both supervisors.
 configure() {
     printf '%s\n' "$@" | tee -a /etc/nova/supervisor-?.toml > /dev/null
+}
+
+# connect_to_host ADDRESS...: gives this host the addresses, and makes it the supervisors' default route.
+connect_to_host() {
+    local address
+    ip link add to-nova up type veth peer name up0 netns nova
+    for address in 10.64.99.1/24 "$@"; do
+        ip address add "$address" dev to-nova
+    done
+    ip route add 10.64.3.0/26 via 10.64.99.2
+
+    ip -n nova link set up0 up
+    ip -n nova address add 10.64.99.2/24 dev up0
+    ip -n nova route add default via 10.64.99.1
 }
 
 # restart_pod UID SED_SCRIPT: edits a pod's file, and waits until the pod runs again.

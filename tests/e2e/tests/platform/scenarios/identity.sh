@@ -15,16 +15,7 @@ start_node() {
         "'api.partner.example' = '$PARTNER'" "'ledger.partner.example' = '$PARTNER'" \
         "'api.cloud.example' = '$CLOUD'" "'bi.cloud.example' = '$CLOUD'" "'login.cloud.example' = '$CLOUD'"
     systemctl start nova-supervisor@a nova-supervisor@b
-
-    ip link add to-nova up type veth peer name up0 netns nova
-    for address in 10.64.99.1/24 $PARTNER $CLOUD; do
-        ip address add "$address" dev to-nova
-    done
-    ip route add 10.64.3.0/26 via 10.64.99.2
-
-    ip -n nova link set up0 up
-    ip -n nova address add 10.64.99.2/24 dev up0
-    ip -n nova route add default via 10.64.99.1
+    connect_to_host $PARTNER $CLOUD
 }
 
 start_partner() {
