@@ -247,6 +247,18 @@ fn redacts_quoted_secrets() {
 }
 
 #[test]
+fn redacts_unknown_keys_but_not_names() {
+    assert_eq!(description("Key 'r4Tq8VnK/2xLp9+WcZ7hB1mYd5GsF0jUe3AoN6iX' exists"), "Key [redacted] exists");
+
+    for text in [
+        "Not authorized to perform sts:AssumeRoleWithWebIdentity on arn:aws:iam::123456789012:role/ShopWebReadOnlyAccess",
+        "AADSTS700213: No match for 'spiffe://example.org/t/shop/w/web'. Trace ID: 3b1f6c52-8d0e-4a47-9c1a-5e2f7d9b0a64",
+    ] {
+        assert_eq!(description(text), text);
+    }
+}
+
+#[test]
 fn truncation_reveals_no_secret() {
     for padding in 400..520 {
         let description = description(&format!("{} {CURRENT_TOKEN}", "x".repeat(padding)));
