@@ -1,4 +1,4 @@
-//! Checks that a foreign policy stays within the [subset](super::subset) that regorus evaluates as OPA does.
+//! Checks that a foreign policy stays within the [subset] that regorus evaluates as OPA does.
 //!
 //! It is stricter than the check of site modules, which get OPA's `not` and the character classes of RE2.
 

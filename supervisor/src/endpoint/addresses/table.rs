@@ -14,7 +14,7 @@ use super::{Addresses, ClusterDomains};
 /// How long a decision waits for the first table. A cluster of 150,000 pods takes a few seconds.
 const TABLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The current [`Addresses`]. Reads take no lock.
+/// The current `Addresses`. Reads take no lock.
 #[derive(Default)]
 pub struct AddressTable {
     current: ArcSwap<Addresses>,
