@@ -106,7 +106,11 @@ pub(super) fn replay(state: &AdminState, decision_id: &str) -> Result<ReplayView
 
     if input.is_none() && record.rule == TOKEN_RULE {
         let message = format!("{decision_id} is a request to a token endpoint, which no rule decides. {cause}");
-        return Err(AdminError::new(ErrorCode::NoDecision, message, "replay the call that needed the token"));
+        return Err(AdminError::new(
+            ErrorCode::NoDecision,
+            message,
+            "if it failed, check the credential's token block and its server",
+        ));
     }
 
     let Some(input) = input else {

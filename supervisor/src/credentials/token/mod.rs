@@ -151,10 +151,16 @@ impl TokenError {
 
     /// Describes the error for the log and for `ready`.
     fn operator_message(&self) -> String {
-        match self.description() {
-            Some(description) => format!("{self}: {}", description.as_str()),
-            None => self.to_string(),
-        }
+        let explanation = match self {
+            Self::Rejected { description: Some(description), .. } => description.as_str(),
+            Self::Endpoint { reason: Reason::UpstreamIdentity, .. } => "for a private CA, set token.endpoint.ca",
+            Self::Endpoint { reason: Reason::AddressForbidden, .. } => {
+                "for a private address, set token.endpoint.addresses"
+            }
+            _ => return self.to_string(),
+        };
+
+        format!("{self}: {explanation}")
     }
 
     /// Describes the error to a workload, without revealing the node's configuration or network.

@@ -450,6 +450,7 @@ fn verifies_token_endpoint() {
     let record = fixture.node.expect_record(&[("rule", "@token"), ("reason", "upstream_identity")]);
     assert!(denied.text().contains(record["decision_id"].as_str().unwrap()));
     assert!(endpoint.log.requests().is_empty());
+    fixture.node.wait_for_warning("set token.endpoint.ca");
 }
 
 #[test]
@@ -461,6 +462,7 @@ fn token_endpoint_passes_ssrf_guard() {
     let denied = fixture.expect_denial("credential_token_endpoint");
     assert!(!denied.text().contains("address_forbidden"), "{}", denied.text());
     fixture.node.expect_record(&[("rule", "@token"), ("reason", "address_forbidden")]);
+    fixture.node.wait_for_warning("set token.endpoint.addresses");
 }
 
 #[test]
