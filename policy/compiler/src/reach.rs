@@ -89,7 +89,7 @@ pub enum ReachError {
     /// The end that is not `*` is no workload of the table.
     #[error("{0:?} is not a workload of the table: write TENANT/NAME, and `*` for one end only")]
     UnknownWorkload(String),
-    /// The destination is a host outside nova, and the query has no port.
+    /// The destination is an external host, and the query has no port.
     #[error("specify the port of the host, as in {0}:443, or write a workload as TENANT/NAME")]
     MissingPort(String),
     /// The callee has no such port.

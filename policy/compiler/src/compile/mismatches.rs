@@ -40,7 +40,7 @@ impl Mismatches {
     }
 
     /// Returns the warnings for the local `replicas` of the workload with this index.
-    pub(super) fn of(&self, index: usize, replicas: &[&Replica], groups: &Groups) -> Vec<RuleMismatch> {
+    pub(super) fn for_workload(&self, index: usize, replicas: &[&Replica], groups: &Groups) -> Vec<RuleMismatch> {
         let is_caller = |group: &&usize| replicas.iter().any(|replica| groups.all[**group].selects(&replica.workload));
         let as_caller =
             groups.containing(index).iter().filter(is_caller).filter_map(|group| self.by_callers.get(group));

@@ -213,7 +213,7 @@ impl Compiled {
             groups.retain(|group| replicas.iter().any(|replica| self.groups.all[*group].selects(&replica.workload)));
             used.extend(groups.iter().copied());
 
-            let mismatches = self.resolution.mismatches.of(index, &replicas, &self.groups);
+            let mismatches = self.resolution.mismatches.for_workload(index, &replicas, &self.groups);
             local.workloads.push(emit::LocalWorkload { replicas, groups, mismatches });
         }
 
