@@ -167,7 +167,7 @@ impl Service for WorkerService {
         self.audit.tick();
         memory::tick();
         self.decider.tick();
-        self.dialer.tick();
+        self.dialer.tick(&self.decider);
     }
 
     fn is_idle(&self) -> bool {

@@ -87,6 +87,18 @@ impl CallCredentials {
         stored.chain(token).chain(certificate).all(|name| endpoint.credentials.contains(name))
     }
 
+    /// Returns whether `endpoint` would get the same stored values now.
+    pub(super) fn are_current(&self, credentials: &Credentials, endpoint: &EndpointSpec) -> bool {
+        let certificate = match &self.certificate {
+            Some(GrantedCertificate::Stored(credential)) => Some(credential),
+            Some(GrantedCertificate::Svid(_)) | None => None,
+        };
+
+        self.stored.iter().map(|granted| &granted.credential).chain(certificate).all(|held| {
+            credentials.get(&endpoint.workload, held.name()).is_ok_and(|current| current.version() == held.version())
+        })
+    }
+
     /// Returns whether `policy` gives the names of the token and the certificate the same meaning.
     pub(super) fn are_declared_by(&self, policy: &Policy) -> bool {
         self.token.as_ref().is_none_or(|token| token.is_declared_by(policy))

@@ -465,6 +465,11 @@ impl Decider {
             && credential::may_send(&policy, &new_permit.input, decision)
     }
 
+    /// Returns whether the stored credentials of `permit` have been neither rotated nor removed.
+    pub(crate) fn has_current_credentials(&self, permit: &Permit) -> bool {
+        permit.credentials.as_ref().is_none_or(|granted| granted.are_current(&self.credentials, &permit.endpoint))
+    }
+
     /// Releases this thread's cache and engine for a replaced bundle, even if no traffic arrives.
     pub(crate) fn tick(&self) {
         drop(self.current_policy());

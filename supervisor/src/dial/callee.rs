@@ -100,7 +100,7 @@ impl HttpUpstream {
         self.is_supervisor() && headers.has(DECISION_ID)
     }
 
-    fn is_supervisor(&self) -> bool {
+    pub(super) fn is_supervisor(&self) -> bool {
         self.callee().is_some_and(|callee| callee.filters_headers)
     }
 }

@@ -4,16 +4,18 @@
 //! other path takes it from the pool.
 
 use std::future::poll_fn;
+use std::io;
 use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
+use http::{HeaderValue, Method, StatusCode, Uri, header};
 use hyper::client::conn::http1::{self, Parts, SendRequest};
 use hyper_util::rt::TokioIo;
-use nova_framing::direct::Connection;
+use nova_framing::direct::{Connection, Fields, RequestHead};
 use nova_framing::io::ValidatedIo;
 use nova_framing::{MessageLimits, ValidatorHandle};
 use tokio::sync::oneshot;
@@ -28,6 +30,7 @@ use crate::endpoint::quota::{Lease, SharedLease};
 use crate::limits::memory;
 use crate::net::liveness::SendBacklog;
 use crate::net::stream::{PrefixedStream, Stream};
+use crate::protocol::preamble::PROBE;
 use crate::tls::{Callee, until_distrusted};
 
 /// How long a pooled connection may take to finish its previous exchange before it is considered blocked on its peer.
@@ -41,6 +44,8 @@ pub(super) struct Http1Connection {
     pub(super) validator: ValidatorHandle,
     pub(super) lease: SharedLease,
     pub(super) callee: Option<Arc<Callee>>,
+    /// When the latest request to a supervisor began.
+    pub(super) used_at: Instant,
     limits: MessageLimits,
     addr: Option<SocketAddr>,
 }
@@ -70,7 +75,8 @@ impl Http1Connection {
         let lease = SharedLease::new(lease);
         let validator = io.handle();
 
-        let mut connection = Box::new(Self { driver: Driver::Closed, validator, lease, callee, limits, addr });
+        let used_at = Instant::now();
+        let mut connection = Box::new(Self { driver: Driver::Closed, validator, lease, callee, used_at, limits, addr });
         connection.start_direct(io);
         connection
     }
@@ -110,6 +116,13 @@ impl Http1Connection {
 
         let Driver::Direct(connection) = &self.driver else { return None };
         Some(Rc::clone(connection))
+    }
+
+    /// Sends a [`PROBE`] to the callee's supervisor, and returns whether that has answered and keeps the connection.
+    pub(super) async fn probe(&mut self) -> bool {
+        let Some(connection) = self.direct().await else { return false };
+        let status = send_probe(&connection).await.inspect_err(|error| log_cause!(error, "HTTP/1 probe failed"));
+        matches!(status, Ok(StatusCode::OK)) && self.is_usable()
     }
 
     /// Returns the sender for an exchange through hyper, or `None` if the connection has closed.
@@ -184,6 +197,19 @@ impl Http1Connection {
         self.start_direct(io);
         (self.is_usable() && !self.has_idle_event()).then_some(())
     }
+}
+
+async fn send_probe(connection: &DirectConnection) -> io::Result<StatusCode> {
+    let mut fields = Fields::default();
+    fields.insert(&header::HOST, &HeaderValue::from_static("nova"));
+    fields.insert(&PROBE, &HeaderValue::from_static("1"));
+
+    let mut head = RequestHead { method: Method::OPTIONS, uri: Uri::from_static("*"), fields };
+    connection.with(|connection| connection.queue_request(&mut head, false))?;
+    poll_fn(|cx| connection.poll_flush(cx)).await?;
+
+    let response = poll_fn(|cx| connection.with(|connection| connection.poll_response(cx))?).await?;
+    Ok(response.status)
 }
 
 /// Drives hyper until its [`HyperDriver`] is dropped, the upstream closes, or its certificate is no longer trusted. Returns the

@@ -13,6 +13,8 @@ use std::time::Duration;
 use nova_framing::PeerActivity;
 
 pub(super) const TICK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a request waits for the response to a probe before it takes another connection.
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Silent ticks before a PING.
 const PING_TICKS: u32 = 3;
 /// Silent ticks after a PING before the connection is retired.
@@ -44,6 +46,16 @@ pub(super) struct Keepalive {
 impl Keepalive {
     pub(super) fn new(is_supervisor: bool) -> Self {
         Self { is_supervisor, ..Self::default() }
+    }
+
+    /// Counts a PING that checks an idle connection. Returns `false` if the server may object to another one.
+    pub(super) fn try_probe(&mut self, peer: PeerActivity) -> bool {
+        if peer.sent_payload {
+            self.pings_without_payload = 0;
+        }
+
+        self.pings_without_payload = self.pings_without_payload.saturating_add(1);
+        self.is_supervisor || self.pings_without_payload <= MAX_PINGS_WITHOUT_PAYLOAD
     }
 
     /// Advances by one tick. `is_delayed` means that this side explains any silence, as its PING is queued behind an
@@ -146,5 +158,15 @@ mod tests {
         assert_eq!(run(&mut keepalive, 3, QUIET, true), [(3, Ping)]);
         assert!((0..600).all(|_| keepalive.tick(QUIET, true, true).is_none()));
         assert_eq!(run(&mut keepalive, 3, QUIET, true), [(3, Retire)]);
+    }
+
+    #[test]
+    fn probes_count_towards_grpc_ping_limit() {
+        let mut keepalive = Keepalive::new(false);
+        assert!(keepalive.try_probe(RESPONSE) && keepalive.try_probe(PONG));
+        assert_eq!(run(&mut keepalive, 600, UNANSWERED, true), []);
+
+        assert!(!keepalive.try_probe(PONG));
+        assert!(keepalive.try_probe(RESPONSE));
     }
 }

@@ -42,8 +42,9 @@ use nova_supervisor_config::FakeIpPolicy;
 use tokio::net::TcpStream;
 
 use self::http1_fallback::Http1FallbackCache;
+use self::pool::Retention;
 use crate::audit::Record;
-use crate::authz::Permit;
+use crate::authz::{Decider, Permit};
 use crate::cause::log_cause;
 use crate::endpoint::addresses::Alias;
 use crate::endpoint::table::EndpointTable;
@@ -172,15 +173,30 @@ impl Dialer {
         pool
     }
 
-    /// Closes idle connections that have expired, whose endpoint is draining or gone, or whose capacity others need.
-    pub fn tick(&self) {
+    /// Closes idle connections that have expired, that no request could use any more, or whose capacity others need.
+    pub fn tick(&self, decider: &Decider) {
         let endpoints = self.endpoints.load();
         self.http1_fallbacks.tick();
 
-        self.pools.tick(|pod, generation| {
-            endpoints.get(pod).is_some_and(|endpoint| {
-                endpoint.spec().generation == generation && endpoint.stage() < EndpointStage::Draining
+        self.pools.retire_outdated(|key, permit| {
+            endpoints.get(&key.pod).is_some_and(|caller| {
+                // The key has the versions of the SVID, the trust bundle and the parent proxy.
+                let is_same_key = *key == PoolKey::for_egress(self, permit, caller, key.protocol, key.limits);
+                is_same_key && decider.has_current_credentials(permit) && decider.still_allows(permit, caller)
             })
+        });
+
+        self.pools.tick(|pod, generation| match endpoints.get(pod) {
+            Some(endpoint)
+                if endpoint.spec().generation == generation && endpoint.stage() < EndpointStage::Draining =>
+            {
+                if endpoint.is_terminating() || endpoint.is_short_of_resources() {
+                    Retention::Short
+                } else {
+                    Retention::Full
+                }
+            }
+            _ => Retention::None,
         });
     }
 

@@ -14,15 +14,17 @@ use h2::{Ping, PingPong};
 use http::uri::Scheme;
 use nova_audit::Reason;
 use nova_framing::{CountedIo, OpenedStreams, PeerRole};
+use tokio::sync::Notify;
 
 use super::UpstreamProtocol;
 use super::balance::Peer;
-use super::keepalive::{Keepalive, KeepaliveAction, TICK_INTERVAL};
+use super::keepalive::{Keepalive, KeepaliveAction, PROBE_TIMEOUT, TICK_INTERVAL};
 use crate::cause::log_cause;
 use crate::endpoint::quota::Lease;
 use crate::limits::memory;
 use crate::net::liveness::SendBacklog;
 use crate::net::stream::{PrefixedStream, Stream};
+use crate::protocol::preamble::PROBE_AFTER;
 use crate::tls::{Callee, until_distrusted};
 
 /// Maximum concurrent streams per connection. The server may advertise a lower limit.
@@ -72,8 +74,12 @@ struct ConnectionState {
     active_streams: Cell<usize>,
     /// Whether the server's settings have arrived, as a response implies.
     settings_known: Cell<bool>,
-    /// Whether the server has left a PING unanswered.
+    /// Whether the server has left a PING unanswered, or cannot be probed.
     is_unresponsive: Cell<bool>,
+    /// Whether requests must wait for the response to a PING, because the connection has been idle.
+    is_probing: Cell<bool>,
+    probe_started: Notify,
+    probe_ended: Notify,
     last_used: Cell<Instant>,
     opened_at: Instant,
     expires_at: Instant,
@@ -139,6 +145,9 @@ impl Http2Connection {
             active_streams: Cell::new(0),
             settings_known: Cell::new(is_probe),
             is_unresponsive: Cell::new(false),
+            is_probing: Cell::new(false),
+            probe_started: Notify::new(),
+            probe_ended: Notify::new(),
             last_used: Cell::new(Instant::now()),
             opened_at: Instant::now(),
             expires_at,
@@ -164,6 +173,7 @@ impl Http2Connection {
             }
 
             drop(task_state.connection.take());
+            task_state.end_probe(false);
         }));
 
         Ok(Self { sender, state, max_streams })
@@ -173,7 +183,8 @@ impl Http2Connection {
         self.sender.clone()
     }
 
-    /// Reserves a stream if the connection has capacity.
+    /// Reserves a stream if the connection has capacity. Starts a probe if the server is remote and the connection has
+    /// been idle for [`PROBE_AFTER`].
     pub(super) fn try_reserve(&self) -> Option<StreamReservation> {
         // The first check skips a full connection without taking h2's lock.
         let active = self.state.active_streams.get();
@@ -181,8 +192,24 @@ impl Http2Connection {
             return None;
         }
 
+        if self.state.peer.is_some() && !self.is_fresh(PROBE_AFTER) && !self.state.is_probing.replace(true) {
+            self.state.probe_started.notify_one();
+        }
+
         self.state.active_streams.set(active + 1);
         Some(StreamReservation(Rc::clone(&self.state)))
+    }
+
+    pub(super) fn is_probing(&self) -> bool {
+        self.state.is_probing.get()
+    }
+
+    /// Waits for the end of the current probe, and returns whether the connection takes requests.
+    pub(super) async fn wait_for_probe(&self) -> bool {
+        while self.is_probing() {
+            self.state.probe_ended.notified().await;
+        }
+        self.is_open()
     }
 
     /// Returns the concurrent stream limit, or 0 if the connection accepts no streams.
@@ -257,15 +284,16 @@ impl ConnectionState {
         let Some(mut pings) = pings else { return std::future::pending().await };
         let mut keepalive = Keepalive::new(self.callee.is_some());
         loop {
-            tokio::time::sleep(TICK_INTERVAL).await;
+            if tokio::time::timeout(TICK_INTERVAL, self.probe_started.notified()).await.is_ok() {
+                let is_alive = keepalive.try_probe(self.streams.take_activity()) && answers_ping(&mut pings).await;
+                self.end_probe(is_alive);
+                continue;
+            }
+
             let is_delayed = backlog.is_set() || memory::is_over_budget();
             match keepalive.tick(self.streams.take_activity(), self.active_streams.get() > 0, is_delayed) {
                 None => {}
-                Some(KeepaliveAction::Ping) => {
-                    // h2 allows one PING at a time. If the previous one is still unanswered, it serves as the probe.
-                    let _ = pings.poll_pong(&mut Context::from_waker(Waker::noop()));
-                    let _ = pings.send_ping(Ping::opaque());
-                }
+                Some(KeepaliveAction::Ping) => send_ping(&mut pings),
                 Some(KeepaliveAction::Retire) => {
                     if let Some(Peer { address, .. }) = &self.peer {
                         tracing::debug!(addr = %address.addr(), "upstream did not answer an HTTP/2 PING");
@@ -278,11 +306,31 @@ impl ConnectionState {
         }
     }
 
+    fn end_probe(&self, is_alive: bool) {
+        if !is_alive {
+            self.is_unresponsive.set(true);
+        }
+
+        self.is_probing.set(false);
+        self.probe_ended.notify_waiters();
+    }
+
     /// Returns the server's current stream limit, or `None` if the connection has closed.
     fn advertised_stream_limit(&self) -> Option<usize> {
         let connection = self.connection.try_borrow().ok()?;
         connection.as_ref().map(|connection| connection.max_concurrent_send_streams().min(MAX_STREAMS))
     }
+}
+
+/// Sends a PING. h2 allows one at a time, so one that is still unanswered takes its place.
+fn send_ping(pings: &mut PingPong) {
+    let _ = pings.poll_pong(&mut Context::from_waker(Waker::noop()));
+    let _ = pings.send_ping(Ping::opaque());
+}
+
+async fn answers_ping(pings: &mut PingPong) -> bool {
+    send_ping(pings);
+    matches!(tokio::time::timeout(PROBE_TIMEOUT, poll_fn(|cx| pings.poll_pong(cx))).await, Ok(Ok(_)))
 }
 
 /// Drives a connection that assumes a stream limit of zero, and returns whether the server's SETTINGS raise it in time.

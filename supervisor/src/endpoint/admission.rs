@@ -138,6 +138,11 @@ impl Endpoint {
         }
     }
 
+    /// Returns whether idle upstream connections may soon hold descriptors or memory that new calls need.
+    pub(crate) fn is_short_of_resources(&self) -> bool {
+        !self.share.may_keep_borrowing() || self.memory.is_scarce(Source::GUEST)
+    }
+
     /// Returns whether capacity is scarce enough that connections in direction `flow` should close after their response
     /// instead of being kept alive.
     pub(crate) fn is_crowded(&self, flow: Flow) -> bool {

@@ -8,6 +8,13 @@
 //! ```
 //!
 //! The caller sends no payload before the reply, so a refused connection can always be retried elsewhere.
+//!
+//! HTTP/1.1 has neither PING nor GOAWAY, so two rules keep a request from crossing the callee's close:
+//!
+//! - The caller sends a request within `PROBE_AFTER` of the previous one, or of a `PROBE` that the callee answered.
+//! - The callee closes a connection with `Connection: close`, or once it has been idle for `MIN_IDLE_TIME`.
+
+use std::time::Duration;
 
 use http::{HeaderName, HeaderValue};
 use nova_audit::{PublicReason, Reason};
@@ -16,6 +23,13 @@ use nova_audit::{PublicReason, Reason};
 pub(crate) const CALL_ID: HeaderName = HeaderName::from_static("x-nova-call-id");
 /// Response header with a [`Refusal`].
 pub(crate) const REFUSAL: HeaderName = HeaderName::from_static("x-nova-refusal");
+/// Header of an `OPTIONS *` request over HTTP/1.1 that the callee's supervisor answers itself, with an empty 200.
+pub(crate) const PROBE: HeaderName = HeaderName::from_static("x-nova-probe");
+
+/// How long after its last use a connection must be probed before it carries a request.
+pub(crate) const PROBE_AFTER: Duration = Duration::from_secs(1);
+/// How long a callee keeps an idle connection at least. It exceeds [`PROBE_AFTER`] by a margin for delays.
+pub(crate) const MIN_IDLE_TIME: Duration = Duration::from_secs(2);
 
 /// Length of an encoded [`Hello`]. A decision ID has at most 29 bytes.
 pub const HELLO_LEN: usize = 32;

@@ -30,6 +30,7 @@ pub(super) const HTTP1_MODULES: &[&str] = &[
     "http1::",
     "ingress::",
     "intercept::tunnels::",
+    "liveness::idle::",
     "observability::success_rate::",
     "policy::mcp::",
     "responses::",

@@ -15,12 +15,14 @@ use std::time::{Duration, Instant};
 use http::Method;
 use nova_audit::{DetailCode, Reason};
 use nova_framing::{MessageLimits, OpenedStreams, RejectReason, ValidatorHandle};
+use tokio::time::timeout;
 
 pub(crate) use self::direct::DirectRequest;
 pub(crate) use self::via_hyper::HyperRequest;
 use super::balance::Peer;
 use super::http1::Http1Connection;
 use super::http2::InterimHandler;
+use super::keepalive::PROBE_TIMEOUT;
 use super::multiplexed::{Http2Connection, StreamReservation};
 use super::retry_copy::{ExchangeFailureKind, RetryCopy};
 use crate::cause::causes;
@@ -31,6 +33,7 @@ use crate::limits::addresses::Address;
 use crate::limits::dial_queue::Ticket;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::protocol::message::{Headers, Message, RequestParts, ResponseParts};
+use crate::protocol::preamble::PROBE_AFTER;
 use crate::tls::{Callee, is_certificate_rejection};
 
 /// An HTTP/1.1 connection, or a stream reservation on a shared HTTP/2 connection.
@@ -130,6 +133,31 @@ impl HttpUpstream {
     pub(super) fn is_open(&self) -> bool {
         let UpstreamKind::Http1 { connection, .. } = &self.kind else { return false };
         connection.is_usable() && !connection.has_idle_event()
+    }
+
+    /// Notes that a request is about to use the connection, and returns whether it must [probe](Self::probe) it first.
+    pub(crate) fn begin_use(&mut self) -> bool {
+        let is_supervisor = self.is_supervisor();
+        match &mut self.kind {
+            // The callee's idle time starts later than the previous request, however long its response was buffered.
+            UpstreamKind::Http1 { connection, .. } if is_supervisor => {
+                let now = Instant::now();
+                let previous = std::mem::replace(&mut connection.used_at, now);
+                now.duration_since(previous) >= PROBE_AFTER
+            }
+            UpstreamKind::Http1 { .. } => false,
+            UpstreamKind::Http2 { connection, .. } => connection.is_probing(),
+        }
+    }
+
+    /// Returns whether the server still answers on the connection. One that a firewall or a load balancer has dropped
+    /// would otherwise take a request that cannot be sent again.
+    pub(crate) async fn probe(&mut self) -> bool {
+        let is_alive = match &mut self.kind {
+            UpstreamKind::Http1 { connection, .. } => timeout(PROBE_TIMEOUT, connection.probe()).await.unwrap_or(false),
+            UpstreamKind::Http2 { connection, .. } => connection.wait_for_probe().await,
+        };
+        is_alive && Instant::now() < self.expires_at
     }
 
     /// Returns the stream after a 101 response.

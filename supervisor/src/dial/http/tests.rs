@@ -45,7 +45,13 @@ async fn waits_while_stream_limit_is_zero() {
         let pool = Pools::default().new_private(&pod, 1, UpstreamProtocol::Http2, MessageLimits::default());
         let quota = UpstreamQuota::new(&endpoint);
         let selection = &Selection::default();
-        let needs = ConnectionRequirements { quota: &quota, selection, non_retryable: false, newer_than: None };
+        let needs = ConnectionRequirements {
+            quota: &quota,
+            selection,
+            non_retryable: false,
+            may_probe: true,
+            newer_than: None,
+        };
         let dial = async { TcpStream::connect(addr).await.map(Stream::Tcp).map_err(|_| Reason::UpstreamRefused) };
         let mut first = pool.open(needs, |_| dial).await.unwrap().upstream;
         let (mut app, _) = listener.accept().await.unwrap();

@@ -43,14 +43,14 @@ impl IdleConnections {
         }
     }
 
-    /// Takes the most recently used connection whose peer and idle start `fits` accepts, preferring those that are
-    /// pinned to `client`.
+    /// Takes the most recently used connection that `fits` accepts, given the start of its idle time, preferring those
+    /// that are pinned to `client`.
     pub(super) fn pop(
         &mut self,
         client: &Rc<UpstreamQuota>,
-        fits: impl Fn(Option<&Peer>, Instant) -> bool,
+        fits: impl Fn(&HttpUpstream, Instant) -> bool,
     ) -> Option<HttpUpstream> {
-        let fits = |idle: &IdleConnection| fits(idle.upstream.peer.as_ref(), idle.since);
+        let fits = |idle: &IdleConnection| fits(&idle.upstream, idle.since);
         if let Some(pinned) = self.pinned.get_mut(&Rc::as_ptr(client))
             && let Some(index) = pinned.iter().rposition(fits)
         {

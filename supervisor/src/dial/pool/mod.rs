@@ -3,6 +3,9 @@
 //! A connection serves only requests with the same [`PoolKey`]. Within a pool, a request's [`Selection`] restricts it
 //! to the connections of one address.
 //!
+//! An idle connection is kept for a minute if it can be probed and its close is announced. HTTP/2 has PING and GOAWAY,
+//! and another supervisor has [equivalents](crate::protocol::preamble). Other HTTP/1.1 servers have neither.
+//!
 //! At a connection limit, a request waits both for capacity to dial and for a connection of its pool, and takes
 //! whichever comes first. [`crate::limits::dial_queue`] decides when a pool gives up a connection for another pool.
 //! Idle connections are bounded by their leases and by memory, not by a count.
@@ -45,6 +48,8 @@ use crate::limits::dial_queue::{Holder, Ticket};
 use crate::limits::memory;
 use crate::net::stream::Stream;
 
+/// For HTTP/2 and between supervisors. Below the 75 s that a supervisor and nginx allow by default.
+const LONG_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 /// Below 5 s, the shortest keep-alive timeout that servers commonly use.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Stricter idle limit for requests that cannot be retried, since the server may be closing an older connection.
@@ -54,15 +59,29 @@ const NON_RETRYABLE_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 const CONTENDED_IDLE_TIMEOUT: Duration = NON_RETRYABLE_IDLE_TIMEOUT;
 /// Age at which even a busy connection accepts no new requests, since its host name may now resolve elsewhere.
 const MAX_AGE: Duration = Duration::from_mins(5);
+/// Pools whose permit one tick checks. Each check may evaluate the policy, and a guest can have thousands of pools.
+const MAX_CHECKS_PER_TICK: usize = 64;
 
 /// The pools that hold connections. A tick visits only these, so an idle client's private pool costs nothing.
 type ActivePools = Rc<RefCell<Vec<Weak<Pool>>>>;
+
+/// How long a pod's idle connections are kept.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Retention {
+    /// The pod generation is no longer in use.
+    None,
+    /// Descriptors or memory are scarce, or the app may be waiting for its connections to close before it exits.
+    Short,
+    Full,
+}
 
 /// All connection pools of one thread.
 #[derive(Default)]
 pub struct Pools {
     by_key: RefCell<HashMap<PoolKey, Rc<Pool>, RandomState>>,
     active: ActivePools,
+    /// The origins of the egress pools, in the order of their next check.
+    origins: RefCell<Vec<Weak<PoolOrigin>>>,
 }
 
 impl Pools {
@@ -87,7 +106,11 @@ impl Pools {
         }
 
         let is_balanced = permit.has_replicas();
-        let egress = Some(EgressPool { target: PoolTarget::new(permit), destination: destination(), is_balanced });
+        let origin = Rc::new(PoolOrigin { key: key.clone(), permit: RefCell::new(Some(permit.clone())) });
+        memory::uncharged(|| self.origins.borrow_mut().push(Rc::downgrade(&origin)));
+
+        let egress =
+            Some(EgressPool { target: PoolTarget::new(permit), destination: destination(), origin, is_balanced });
         let pool = Rc::new(Pool { egress, ..self.new_pool(&key.pod, key.generation, key.protocol, key.limits) });
         by_key.insert(key, Rc::clone(&pool));
         pool
@@ -105,20 +128,34 @@ impl Pools {
         Rc::new(Pool { sharing: Sharing::Private, ..self.new_pool(pod, generation, protocol, limits) })
     }
 
-    /// Closes expired idle connections and all idle connections of pod generations that are no longer in use, then
-    /// drops unused pools.
-    pub fn tick(&self, in_use: impl Fn(&PodUid, u64) -> bool) {
+    /// Retires the egress pools for whose key and first permit `is_current` no longer holds. They take no new requests,
+    /// and the next tick closes their idle connections. If there are many pools, calls take turns among them.
+    pub(super) fn retire_outdated(&self, is_current: impl Fn(&PoolKey, &Permit) -> bool) {
+        let mut origins = self.origins.borrow_mut();
+        origins.retain(|origin| origin.strong_count() > 0);
+
+        let count = origins.len().min(MAX_CHECKS_PER_TICK);
+        for origin in origins[..count].iter().filter_map(Weak::upgrade) {
+            origin.permit.borrow_mut().take_if(|permit| !is_current(&origin.key, permit));
+        }
+        origins.rotate_left(count);
+    }
+
+    /// Closes the idle connections that have outlasted the `retention` of their pod generation, then drops unused and
+    /// retired pools.
+    pub(super) fn tick(&self, retention: impl Fn(&PodUid, u64) -> Retention) {
         self.active.borrow_mut().retain(|pool| {
             let Some(pool) = pool.upgrade() else { return false };
 
             // A cancelled HTTP/2 stream frees its reservation without returning to the pool.
             pool.serve_waiters();
-            pool.close_idle(if in_use(&pool.pod, pool.generation) { pool.idle_timeout(false) } else { Duration::ZERO });
+            pool.close_idle(if pool.is_retired() { Retention::None } else { retention(&pool.pod, pool.generation) });
             pool.is_active.set(!pool.is_empty());
             pool.is_active.get()
         });
 
-        self.by_key.borrow_mut().retain(|_, pool| Rc::strong_count(pool) > 1 || pool.is_active.get());
+        let is_used = |pool: &Rc<Pool>| Rc::strong_count(pool) > 1 || pool.is_active.get();
+        self.by_key.borrow_mut().retain(|_, pool| is_used(pool) && !pool.is_retired());
     }
 
     fn new_pool(&self, pod: &PodUid, generation: u64, protocol: UpstreamProtocol, limits: MessageLimits) -> Pool {
@@ -134,6 +171,8 @@ pub struct ConnectionRequirements<'a> {
     pub selection: &'a Selection,
     /// The request cannot be retried.
     pub non_retryable: bool,
+    /// The request may take a connection that has been idle for long, and so needs a probe.
+    pub may_probe: bool,
     /// The time at which a previous attempt failed. Older connections to the same address may be dead too.
     pub newer_than: Option<Instant>,
 }
@@ -183,8 +222,17 @@ enum Sharing {
 struct EgressPool {
     target: PoolTarget,
     destination: Arc<Destination>,
+    origin: Rc<PoolOrigin>,
     /// Whether requests take turns among the addresses.
     is_balanced: bool,
+}
+
+/// The request that created an egress pool. The sessions that replace the pool share it.
+struct PoolOrigin {
+    key: PoolKey,
+    /// Only checked for revocation. Each dial has the permit of its own request. `None` once the pool is retired, so that
+    /// it does not keep a credential in memory.
+    permit: RefCell<Option<Permit>>,
 }
 
 struct SharedConnection {
@@ -292,9 +340,8 @@ impl Pool {
     /// Reserves a stream on a shared connection, or else takes the most recently used suitable idle connection,
     /// preferring those pinned to this client.
     fn checkout_selected(&self, requirements: ConnectionRequirements<'_>) -> Option<HttpUpstream> {
-        let ConnectionRequirements { quota, selection, non_retryable, newer_than } = requirements;
+        let ConnectionRequirements { quota, selection, non_retryable, may_probe, newer_than } = requirements;
         let now = Instant::now();
-        let idle_timeout = self.idle_timeout(non_retryable);
 
         let accepts = |peer: Option<&Peer>, opened_at: Option<Instant>| {
             let is_newer = newer_than.is_none() || opened_at > newer_than;
@@ -304,9 +351,9 @@ impl Pool {
         };
 
         let reserve = |shared: &Http2Connection| {
-            let fits = accepts(shared.peer(), Some(shared.opened_at())) && shared.is_fresh(idle_timeout);
-            let upstream = if fits { HttpUpstream::reserve_http2(shared) } else { None };
-            upstream.filter(|upstream| now < upstream.expires_at())
+            let is_fresh = shared.is_fresh(self.idle_timeout(may_probe, true));
+            let fits = is_fresh && now < shared.expires_at() && accepts(shared.peer(), Some(shared.opened_at()));
+            if fits { HttpUpstream::reserve_http2(shared) } else { None }
         };
 
         if let Some(upstream) = self.shared.borrow().iter().find_map(|shared| reserve(&shared.connection)) {
@@ -314,7 +361,11 @@ impl Pool {
         }
 
         let mut idle = self.idle.borrow_mut();
-        let fits = |peer: Option<&Peer>, since| accepts(peer, None) && now.duration_since(since) < idle_timeout;
+        let fits = |upstream: &HttpUpstream, since| {
+            let idle_timeout = self.idle_timeout(may_probe && upstream.is_supervisor(), non_retryable);
+            now.duration_since(since) < idle_timeout && accepts(upstream.peer.as_ref(), None)
+        };
+
         while let Some(upstream) = idle.pop(quota, fits) {
             if now < upstream.expires_at() && upstream.is_open() {
                 return Some(upstream);
@@ -437,14 +488,20 @@ impl Pool {
                 quota: &request.quota,
                 selection: &Selection::default(),
                 non_retryable: request.non_retryable,
+                may_probe: false,
                 newer_than: None,
             })
         });
     }
 
-    fn idle_timeout(&self, non_retryable: bool) -> Duration {
+    fn is_retired(&self) -> bool {
+        self.egress.as_ref().is_some_and(|egress| egress.origin.permit.borrow().is_none())
+    }
+
+    fn idle_timeout(&self, is_long_lived: bool, non_retryable: bool) -> Duration {
         match self.sharing {
             Sharing::Session => SESSION_IDLE_TIMEOUT,
+            _ if is_long_lived => LONG_IDLE_TIMEOUT,
             _ if non_retryable => NON_RETRYABLE_IDLE_TIMEOUT,
             _ => IDLE_TIMEOUT,
         }
@@ -512,10 +569,16 @@ impl Pool {
         }
     }
 
-    /// Closes connections that have been idle for `idle_timeout`, have expired or been retired, are pinned to a closed
-    /// client connection, or hold capacity that another pool needs.
-    fn close_idle(&self, idle_timeout: Duration) {
+    /// Closes connections that have been idle for too long, have expired or been retired, are pinned to a closed client
+    /// connection, or hold capacity that another pool needs.
+    fn close_idle(&self, retention: Retention) {
         let now = Instant::now();
+        let idle_timeout = |is_long_lived: bool| match retention {
+            Retention::None => Duration::ZERO,
+            Retention::Short => self.idle_timeout(false, false),
+            Retention::Full => self.idle_timeout(is_long_lived, false),
+        };
+
         let is_live = |expires_at, peer: Option<&Peer>| now < expires_at && !peer.is_some_and(Peer::is_retired);
 
         // A pool that was recently short would claim its connections back, unless its waiters cannot use them.
@@ -530,7 +593,7 @@ impl Pool {
             let is_reusable = is_live(upstream.expires_at(), upstream.peer.as_ref())
                 && upstream.is_open()
                 && upstream.has_live_client()
-                && idle_time < idle_timeout;
+                && idle_time < idle_timeout(upstream.is_supervisor());
             let is_surplus = idle_time >= CONTENDED_IDLE_TIMEOUT;
             !is_reusable || upstream.ticket().is_some_and(|ticket| must_yield(ticket, is_surplus))
         });
@@ -538,7 +601,7 @@ impl Pool {
         self.shared.borrow_mut().retain(|SharedConnection { connection, ticket }| {
             let is_reusable = is_live(connection.expires_at(), connection.peer())
                 && connection.is_open()
-                && connection.is_fresh(idle_timeout);
+                && connection.is_fresh(idle_timeout(true));
             let is_surplus = !connection.is_fresh(CONTENDED_IDLE_TIMEOUT);
             is_reusable && (connection.is_busy() || !must_yield(ticket, is_surplus))
         });

@@ -15,7 +15,8 @@ fn quota() -> Rc<UpstreamQuota> {
 }
 
 fn requirements(quota: &Rc<UpstreamQuota>) -> ConnectionRequirements<'_> {
-    ConnectionRequirements { quota, selection: Box::leak(Box::default()), non_retryable: false, newer_than: None }
+    let selection = Box::leak(Box::default());
+    ConnectionRequirements { quota, selection, non_retryable: false, may_probe: true, newer_than: None }
 }
 
 async fn connect(pool: &Rc<Pool>, listener: &TcpListener) -> HttpUpstream {
@@ -58,7 +59,7 @@ async fn tick_closes_fresh_idle_connections_of_unused_pod() {
         drop(connect(&pool, &listener).await);
         assert!(!pool.is_empty());
 
-        pools.tick(|_, _| false);
+        pools.tick(|_, _| Retention::None);
         assert!(pool.is_empty());
         assert!(pools.active.borrow().is_empty(), "later ticks should skip the pool");
     };

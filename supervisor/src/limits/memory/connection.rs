@@ -143,9 +143,7 @@ pub(crate) fn is_over_budget() -> bool {
 
 /// Returns whether the current task's source has less than a quarter of its headroom left.
 pub(crate) fn is_scarce() -> bool {
-    let Some(account) = current() else { return false };
-    let memory = &account.source_memory.memory;
-    memory.available() < memory.limit() / 4
+    current().is_some_and(|account| account.source_memory.memory.is_scarce())
 }
 
 /// Applies backpressure to the current task's connection. Poll this before every read.

@@ -77,6 +77,10 @@ impl MemoryCounter {
         parent_available.saturating_sub(self.used())
     }
 
+    fn is_scarce(&self) -> bool {
+        self.available() < self.limit() / 4
+    }
+
     /// Changes a connection's charge from `old` to `new` bytes, in this counter and all its ancestors.
     fn update(&self, old: usize, new: usize) {
         self.used.fetch_add(new.wrapping_sub(old), Ordering::Relaxed);

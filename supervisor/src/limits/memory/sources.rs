@@ -46,6 +46,12 @@ impl EndpointMemory {
         entry.is_none_or(|entry| entry.memory.available() >= CHARGE_GRANULARITY)
     }
 
+    /// Returns whether `source` has less than a quarter of its headroom left.
+    pub(crate) fn is_scarce(&self, source: Source) -> bool {
+        let entry = lock(&self.sources).get(&source).and_then(Weak::upgrade);
+        entry.is_some_and(|entry| entry.memory.is_scarce())
+    }
+
     /// Returns the tracker for `source`, or for the guest's app if it is `None`.
     pub(super) fn for_source(self: &Arc<Self>, source: Option<IpAddr>) -> Arc<SourceMemory> {
         let source = Source::new(source);

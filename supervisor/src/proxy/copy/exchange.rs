@@ -211,9 +211,11 @@ async fn send_with_retries<R: OutboundRequest>(
 
     let mut retried = false;
     let mut downgraded = false;
+    let mut may_probe = true;
     loop {
         pool.select(&mut selection, &mut exchange.record());
-        let requirements = ConnectionRequirements { quota, selection: &selection, non_retryable, newer_than };
+        let requirements =
+            ConnectionRequirements { quota, selection: &selection, non_retryable, may_probe, newer_than };
         let (mut upstream, was_idle) = match pool.checkout(requirements) {
             Some(upstream) => (upstream, true),
             // Boxed because dialing is rare, its future is large, and hyper moves every request's future.
@@ -224,6 +226,12 @@ async fn send_with_retries<R: OutboundRequest>(
                 Err(reason) => (pool.checkout_other(requirements).ok_or(reason)?, true),
             },
         };
+
+        // Nothing has been sent, so this is no attempt. Other idle connections may have been dropped as well.
+        if upstream.begin_use() && !Box::pin(upstream.probe()).await {
+            may_probe = false;
+            continue;
+        }
 
         // The address is not yet recorded if an earlier request opened the connection.
         if let Some(addr) = upstream.addr() {

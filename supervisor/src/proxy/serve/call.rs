@@ -33,6 +33,8 @@ pub(crate) struct CallState {
     pub(super) in_flight: Rc<InFlight>,
     /// Whether the connection must close after the next response.
     is_closing: Cell<bool>,
+    /// Whether a request for an upgrade must close the connection, without being forwarded.
+    pub(super) refuses_upgrade: Cell<bool>,
     /// Source of HTTP/1 parse errors. `None` for HTTP/2.
     validator: Option<ValidatorHandle>,
     /// Whether a rejected request body has already been written to that request's audit record.
@@ -68,6 +70,7 @@ impl CallState {
             permit: RefCell::default(),
             in_flight,
             is_closing: Cell::default(),
+            refuses_upgrade: Cell::new(false),
             validator,
             violation_recorded: Cell::default(),
             abort_waker: AtomicWaker::default(),

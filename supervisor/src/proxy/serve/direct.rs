@@ -20,7 +20,7 @@ use tokio::io::AsyncWrite;
 use tokio::time::Instant;
 
 use super::unserved::UnservedGuard;
-use super::{CallState, PrepareError, PreparedRequest, ProxySide, forward, mcp};
+use super::{CallState, PrepareError, PreparedRequest, ProxySide, forward, is_probe, mcp, probe_response};
 use crate::conn::body::{InboundBody, ResponseBody};
 use crate::conn::direct::{DirectBody, DirectConnection};
 use crate::dial::DirectRequest;
@@ -119,6 +119,10 @@ impl<'a, S: ProxySide> DirectServer<'a, S> {
     /// Serves one request.
     async fn exchange(&self, head: RequestHead) -> io::Result<()> {
         let side = self.side;
+        if is_probe(side, &head.method, &head.fields) {
+            return Box::pin(self.respond(Message::from(probe_response()), false)).await;
+        }
+
         let pending = UnservedGuard::new(side, self.call, &head.method);
         super::wait_for_turn(side, &head.method, &head.uri, &head.fields).await;
         pending.disarm();

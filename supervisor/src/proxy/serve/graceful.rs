@@ -38,8 +38,10 @@ impl GracefulShutdown {
     /// client is about to send a request.
     pub(super) fn start(endpoint: &Endpoint, has_responded: bool) -> Self {
         let is_urgent = has_responded && endpoint.is_terminating();
-        let period = if is_urgent { TERMINATING_GRACE_PERIOD } else { drain_grace_period(endpoint) };
+        Self::new(if is_urgent { TERMINATING_GRACE_PERIOD } else { drain_grace_period(endpoint) })
+    }
 
+    pub(super) fn new(period: Duration) -> Self {
         let poll_interval = period / POLLS_PER_PERIOD;
         Self { poll_interval, next_poll: Instant::now() + poll_interval, idle_polls: 0 }
     }

@@ -26,8 +26,8 @@ use super::direct::{DirectServer, Exit};
 use super::graceful::{GracefulShutdown, until_idle};
 use super::unserved::UnservedGuard;
 use super::{
-    CallState, NoResponseError, PrepareError, ProxySide, ServeOutcome, forward, mcp, prepare_hyper, still_allows,
-    upgrade,
+    CallState, NoResponseError, PrepareError, ProxySide, ServeOutcome, forward, is_probe, mcp, prepare_hyper,
+    probe_response, still_allows, upgrade,
 };
 use crate::cause::log_cause;
 use crate::conn::body::{InboundBody, ResponseBody};
@@ -37,6 +37,7 @@ use crate::conn::{CloseWatcher, ConnectionEvent};
 use crate::net::stream::PrefixedStream;
 use crate::protocol::headers::wants_trailers;
 use crate::protocol::message::Message;
+use crate::protocol::preamble::MIN_IDLE_TIME;
 
 /// How long a connection is idle before its buffers are freed.
 const RELEASE_DELAY: Duration = Duration::from_secs(1);
@@ -54,6 +55,15 @@ struct Http1Server<'a, S> {
     /// Set once the connection is to close after the current exchange.
     graceful_reason: Option<Reason>,
     shutdown: Option<GracefulShutdown>,
+    /// Whether the next event has found the connection idle for [`MIN_IDLE_TIME`].
+    is_dormant: bool,
+}
+
+/// The reason why [`wait_for_activity`] has returned.
+enum Wakeup {
+    Input,
+    Event,
+    IdleTimeout,
 }
 
 /// The reason why a path has stopped serving a connection.
@@ -94,7 +104,15 @@ pub(crate) async fn serve(
 
     let call = CallState::new(side, Some(io.handle()));
     let validator = io.handle();
-    let mut server = Http1Server { side, call: &call, validator, close_watcher, graceful_reason: None, shutdown: None };
+    let mut server = Http1Server {
+        side,
+        call: &call,
+        validator,
+        close_watcher,
+        graceful_reason: None,
+        shutdown: None,
+        is_dormant: false,
+    };
     let close_reason = server.run(io).await;
 
     let close_reason = match call.pending_upgrade.take() {
@@ -131,8 +149,11 @@ impl<S: ProxySide> Http1Server<'_, S> {
                 Turn::NeedsHyper(io) => io,
                 Turn::Idle(mut io) => {
                     prefer_direct(&mut io);
-                    if !wait_for_activity(self.side, self.call, &mut io, self.close_watcher).await {
-                        return Reason::Reset;
+                    let released_at = Instant::now();
+                    match wait_for_activity(self.side, self.call, &mut io, self.close_watcher).await {
+                        Wakeup::Input => {}
+                        Wakeup::Event => self.is_dormant = RELEASE_DELAY + released_at.elapsed() >= MIN_IDLE_TIME,
+                        Wakeup::IdleTimeout => return Reason::Reset,
                     }
                     io
                 }
@@ -204,7 +225,7 @@ impl<S: ProxySide> Http1Server<'_, S> {
     ) -> Interrupt<T> {
         let side = self.side;
         let call = self.call;
-        let validator = &self.validator;
+        let validator = &self.validator.clone();
         let release_delay = RELEASE_DELAY.min(side.limits().idle_timeout);
 
         let mut release = poll_fn(|cx| {
@@ -215,15 +236,23 @@ impl<S: ProxySide> Http1Server<'_, S> {
 
         let set_busy = self.close_watcher.activity();
         let reason = loop {
+            // A supervisor probes a dormant connection before it sends a request. On any other, one may be on its way.
+            let is_dormant = std::mem::take(&mut self.is_dormant);
+            let awaits_request = side.is_supervisor() && !is_dormant;
+
             tokio::select! {
                 biased;
                 event = self.close_watcher.next() => match event {
                     ConnectionEvent::Draining if side.accepted_during_drain() => {}
+                    ConnectionEvent::Draining if awaits_request => self.close_after_grace(),
+                    ConnectionEvent::Draining if side.is_supervisor() => break Reason::Done,
                     // The next response is the last and carries `Connection: close`.
                     ConnectionEvent::Draining => {
                         call.close_after_response();
                         self.shutdown = Some(GracefulShutdown::start(side.endpoint(), validator.write_count() > 0));
                     }
+                    ConnectionEvent::Shutdown(reason @ Reason::LimitConnections) if awaits_request => self.retire(reason),
+                    ConnectionEvent::LifetimeExpired if awaits_request => self.retire(Reason::MaxLifetime),
                     ConnectionEvent::Shutdown(reason) => break reason,
                     ConnectionEvent::LifetimeExpired => break Reason::MaxLifetime,
                     ConnectionEvent::Abort(reason) => return Interrupt::Abort(reason),
@@ -252,6 +281,19 @@ impl<S: ProxySide> Http1Server<'_, S> {
 
         self.graceful_reason = Some(reason);
         Interrupt::Shutdown
+    }
+
+    /// Closes the connection with its next response, or once a supervisor would probe it before sending a request.
+    fn close_after_grace(&mut self) {
+        self.call.close_after_response();
+        self.shutdown.get_or_insert_with(|| GracefulShutdown::new(MIN_IDLE_TIME));
+    }
+
+    /// Like [`Self::close_after_grace`], for a connection that must not live on as a WebSocket.
+    fn retire(&mut self, reason: Reason) {
+        self.graceful_reason = Some(reason);
+        self.call.refuses_upgrade.set(true);
+        self.close_after_grace();
     }
 
     /// Ends a connection that has closed cleanly. An exchange that is still open was abandoned by the client, so it is
@@ -291,23 +333,23 @@ fn prefer_direct(io: &mut Http1Io) {
     }
 }
 
-/// Waits until an idle connection has input or an event to handle. Returns `false` on the idle timeout.
+/// Waits until an idle connection has input or an event to handle, or times out.
 async fn wait_for_activity(
     side: &impl ProxySide,
     call: &CallState,
     io: &mut Http1Io,
     close_watcher: &mut CloseWatcher,
-) -> bool {
+) -> Wakeup {
     let deadline = Instant::now() + side.limits().idle_timeout.saturating_sub(RELEASE_DELAY);
     loop {
         tokio::select! {
             biased;
             event = close_watcher.next() => if event != ConnectionEvent::PolicyChanged || !side.is_still_allowed() {
                 close_watcher.defer(event);
-                return true;
+                return Wakeup::Event;
             },
-            () = poll_fn(|cx| io.poll_readable(cx)) => return true,
-            () = poll_fn(|cx| call.in_flight.timer.poll_until(deadline, cx)) => return false,
+            () = poll_fn(|cx| io.poll_readable(cx)) => return Wakeup::Input,
+            () = poll_fn(|cx| call.in_flight.timer.poll_until(deadline, cx)) => return Wakeup::IdleTimeout,
         }
     }
 }
@@ -320,6 +362,16 @@ pub(super) async fn handle_request<S: ProxySide>(
     pending: UnservedGuard<'_, S>,
     inserts: &InsertQueue,
 ) -> Result<Response<ResponseBody>, NoResponseError> {
+    if is_probe(side, request.method(), request.headers()) {
+        pending.disarm();
+        return Ok(announce_close(probe_response(), call));
+    }
+
+    // The handshake is a GET, so the calling supervisor sends it again on a new connection.
+    if call.refuses_upgrade.get() && request.extensions().get::<OnUpgrade>().is_some() {
+        return Err(NoResponseError);
+    }
+
     super::wait_for_turn(side, request.method(), request.uri(), request.headers()).await;
     pending.disarm();
 
@@ -367,11 +419,16 @@ pub(super) async fn handle_request<S: ProxySide>(
         forward_trailers(&mut response, inserts);
     }
 
+    Ok(announce_close(response, call))
+}
+
+/// Adds `Connection: close` if the response is its connection's last.
+fn announce_close(mut response: Response<ResponseBody>, call: &CallState) -> Response<ResponseBody> {
     if call.should_close() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
 
-    Ok(response)
+    response
 }
 
 /// Forwards trailers to a client that accepts them.

@@ -32,6 +32,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use http::{Method, Request, Response, Uri, request};
+use http_body_util::Full;
 use nova_audit::{DetailCode, Reason};
 use nova_engine::input::McpMessage;
 use nova_framing::{RejectionDiagnostic, unescape_target};
@@ -52,6 +53,7 @@ use crate::limits::flow::Flow;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::policy::active::PolicyCell;
 use crate::protocol::message::{Headers, Message, RequestParts};
+use crate::protocol::preamble::PROBE;
 use crate::proxy::copy::{self, ForwardRequest, SwitchedUpstream};
 
 pub(crate) use self::authority::{AuthorityCache, ParsedAuthority};
@@ -89,6 +91,11 @@ pub(crate) trait ProxySide {
     /// Returns whether the client is the app or has presented a certificate.
     fn is_authenticated(&self) -> bool {
         self.client_addr().is_none()
+    }
+    /// Returns whether the client is a supervisor that writes each request itself, and so follows
+    /// [`crate::protocol::preamble`].
+    fn is_supervisor(&self) -> bool {
+        false
     }
     fn limits(&self) -> &HttpLimits;
     /// Returns whether requests flow to or from the guest.
@@ -178,6 +185,15 @@ pub(crate) trait ProxySide {
     fn until_expired(&self, _: &Permit) -> impl Future<Output = Reason> {
         std::future::pending()
     }
+}
+
+/// Returns whether an HTTP/1.1 request is a supervisor's probe. Like a PING, that is neither authorized nor forwarded.
+fn is_probe(side: &impl ProxySide, method: &Method, headers: &impl Headers) -> bool {
+    method == Method::OPTIONS && side.is_supervisor() && headers.has(PROBE)
+}
+
+fn probe_response() -> Response<ResponseBody> {
+    Response::new(ResponseBody::Text(Full::default()))
 }
 
 /// Waits until a request can be decided: for the audit log's budget, and for the first address table.

@@ -47,9 +47,9 @@ fn open_connections_release_old_bundles() {
     assert_eq!(channel.finish(call), "0");
     assert_eq!(node.audit_matching(|record| record["path"] == "/silent").len(), 0, "the request should still be open");
 
-    // Without connections, nothing prompts a thread to look at the next bundle.
+    // Without clients, nothing prompts a thread to look at the next bundle. The pooled connection to service-a remains.
     drop((idle_client, inbound, tunnels, waiting, streaming, channel, flow));
-    node.wait_idle(&["x", "service-a"]);
+    node.wait_idle(&["x"]);
     node.publish(&rules);
     assert_one_bundle();
 }

@@ -2,6 +2,7 @@
 
 mod bundles;
 mod deadlines;
+mod idle;
 mod partitions;
 mod pings;
 mod support;

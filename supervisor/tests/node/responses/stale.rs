@@ -74,8 +74,8 @@ fn survives_idle_close_by_host() {
     assert_requests_succeed(&mut node.connect_proxy(POD_X), "http://plain.test:8080/v1/orders/1");
 }
 
-/// Starts the HTTP/2 equivalent of `close_on_second_request`, optionally sending a GOAWAY that crosses the request.
-fn start_h2_host(node: &Node, send_goaway: bool) -> TlsUpstream {
+/// Starts the HTTP/2 equivalent of `close_on_second_request`, whose GOAWAY crosses the request.
+fn start_h2_host(node: &Node) -> TlsUpstream {
     start_api_host(node, ALPN_H2_FIRST, move |_, tls| {
         let Ok(mut h2) = H2Conn::server(tls) else { return };
         let mut served_stream: Option<u32> = None;
@@ -83,9 +83,7 @@ fn start_h2_host(node: &Node, send_goaway: bool) -> TlsUpstream {
             let (Event::Headers { stream, end, .. } | Event::Data { stream, end, .. }) = event else { continue };
             match served_stream {
                 Some(first) if first != stream => {
-                    if send_goaway {
-                        h2.send(GOAWAY, 0, 0, &[first.to_be_bytes(), [0; 4]].concat());
-                    }
+                    h2.send(GOAWAY, 0, 0, &[first.to_be_bytes(), [0; 4]].concat());
                     return;
                 }
                 _ if end => {
@@ -100,18 +98,16 @@ fn start_h2_host(node: &Node, send_goaway: bool) -> TlsUpstream {
 
 #[test]
 fn survives_idle_close_by_http2_host() {
-    for send_goaway in [true, false] {
-        let node = start_node();
-        let _host = start_h2_host(&node, send_goaway);
-        assert_requests_succeed(&mut node.connect_proxy(POD_X), "http://api.test:9443/v1/orders/1");
+    let node = start_node();
+    let _host = start_h2_host(&node);
+    assert_requests_succeed(&mut node.connect_proxy(POD_X), "http://api.test:9443/v1/orders/1");
 
-        let mut h2 = H2Conn::client(node.open_tunnel(POD_X, "api.test:9443"));
-        for stream in [1, 3] {
-            sleep_past_idle_limit();
-            h2.headers(stream, &pseudo_headers("POST", "api.test:9443", "/v1/orders/1"), false);
-            h2.data(stream, b"body", true);
-            assert_eq!(h2.read_response(stream).status(), 200, "{send_goaway}");
-        }
+    let mut h2 = H2Conn::client(node.open_tunnel(POD_X, "api.test:9443"));
+    for stream in [1, 3] {
+        sleep_past_idle_limit();
+        h2.headers(stream, &pseudo_headers("POST", "api.test:9443", "/v1/orders/1"), false);
+        h2.data(stream, b"body", true);
+        assert_eq!(h2.read_response(stream).status(), 200);
     }
 }
 

@@ -13,9 +13,9 @@ use crate::lab::files::X;
 
 /// Allowance for unflushed records. The flush interval is 100 ms, but a busy machine runs late.
 const FLUSH_GRACE_MS: u64 = 1_000;
-/// Longest time that a connection stays open after its last request. A round lasts 5 s and the pool's idle timeout is 4
-/// s.
-const IDLE_CONNECTION_MS: u64 = 15_000;
+/// Longest time that a connection stays open after its last request. A round lasts 5 s and the pool's idle timeout is
+/// 60 s.
+const IDLE_CONNECTION_MS: u64 = 71_000;
 /// A restarted guest serves traffic up to this long before the lab can run programs in it.
 const BOOT_GRACE_MS: u64 = 5_000;
 /// Number of short-lived workloads among which each kind of call must succeed at least once.

@@ -55,8 +55,8 @@ use crate::lab::instance::SupervisorInstance;
 use crate::lab::isolate::{self, Role};
 use crate::lab::node::{LabNode, NodeOptions, step};
 
-/// Time allowed for logs to be flushed and connections to close.
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time allowed for logs to be flushed and connections to close. Pooled ones stay open for a minute.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Size of one instance's disk: above the 64 MiB of free space that the audit log requires, yet small enough to fill in
 /// memory.

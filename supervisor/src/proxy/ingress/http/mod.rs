@@ -34,7 +34,7 @@ use crate::endpoint::{Endpoint, EndpointSpec};
 use crate::limits::dial_queue::Ticket;
 use crate::limits::flow::Flow;
 use crate::net::stream::Stream;
-use crate::protocol::preamble::{Hello, Reply};
+use crate::protocol::preamble::{Hello, MIN_IDLE_TIME, Reply};
 use crate::proxy::copy::ForwardRequest;
 use crate::proxy::serve::{self, AuthorityCache, InboundRequest, PrepareError, PreparedRequest, ProxySide, Unprepared};
 
@@ -88,7 +88,11 @@ pub(super) async fn serve(
         .with_app(&conn.endpoint, is_client_pinned)
         .with_eviction(eviction);
 
-    let limits = HttpLimits::new(&conn.endpoint, &conn.spec.limits, Flow::ToGuest);
+    let mut limits = HttpLimits::new(&conn.endpoint, &conn.spec.limits, Flow::ToGuest);
+    if !is_client_pinned {
+        limits.idle_timeout = limits.idle_timeout.max(MIN_IDLE_TIME);
+    }
+
     let source = conn.caller.addr.map(|addr| ClientSource::new(ingress, &conn.spec, &port.spec, addr));
     let connection = Connection {
         pool: pool_for(ingress, &conn.spec, &conn.caller, connect_permit, protocol, limits.response_head),
@@ -151,6 +155,10 @@ impl ProxySide for Connection<'_> {
 
     fn is_authenticated(&self) -> bool {
         self.caller.identity.is_some()
+    }
+
+    fn is_supervisor(&self) -> bool {
+        self.hello.as_ref().is_some_and(|hello| hello.forwards_requests)
     }
 
     fn limits(&self) -> &HttpLimits {

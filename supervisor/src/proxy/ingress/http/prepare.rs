@@ -21,8 +21,9 @@ use crate::protocol::message::{Headers, Message, RequestParts};
 use crate::protocol::preamble::{CALL_ID, parse_call_id};
 use crate::proxy::copy::ForwardRequest;
 use crate::proxy::serve::{
-    DeferredRequest, InboundRequest, ParsedAuthority, PrepareError, PreparedRequest, Unprepared, await_continue,
-    body_rules, check_fields, forwards_expectation, is_grpc_call, is_websocket_upgrade, request_input, rewrite_target,
+    DeferredRequest, InboundRequest, ParsedAuthority, PrepareError, PreparedRequest, ProxySide, Unprepared,
+    await_continue, body_rules, check_fields, forwards_expectation, is_grpc_call, is_websocket_upgrade, request_input,
+    rewrite_target,
 };
 
 impl Connection<'_> {
@@ -36,8 +37,7 @@ impl Connection<'_> {
         let mut record = self.open_record();
         record.set_trace_id(head.headers());
 
-        let is_from_supervisor = self.hello.as_ref().is_some_and(|hello| hello.forwards_requests);
-        if is_from_supervisor {
+        if self.is_supervisor() {
             record.mark_from_supervisor();
             record.set_call_id(head.headers().value_of(CALL_ID).map_or("", parse_call_id));
         }
