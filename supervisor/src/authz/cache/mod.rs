@@ -4,9 +4,12 @@
 //! Requests whose paths no rule can tell apart share an entry; [`nova_engine::fold`] has the argument. Each of them
 //! still gets its own input, for its permit and its audit record.
 //!
-//! Clients control request paths, so the cache is bounded and isolates its partitions: one endpoint cannot evict
-//! another's decisions, and denials never evict grants. The bound also limits the cost of hash collisions, so a fast,
-//! randomly seeded hash is sufficient.
+//! An input has all that the policy can read of a bearer token, which includes no time. The token itself is checked
+//! before every decision, so an entry is of no use to one that has expired or lost its key.
+//!
+//! Clients control request paths and tokens, so the cache is bounded and isolates its partitions: one endpoint cannot
+//! evict another's decisions, and denials never evict grants. The bound also limits the cost of hash collisions, so a
+//! fast, randomly seeded hash is sufficient.
 
 mod table;
 
@@ -16,7 +19,7 @@ use std::sync::Arc;
 use foldhash::fast::RandomState;
 use nova_engine::decision::DecisionReason;
 use nova_engine::engine::Policy;
-use nova_engine::input::Input;
+use nova_engine::input::{Input, Token};
 
 use self::table::DecisionTable;
 use super::outcome::Evaluation;
@@ -26,6 +29,10 @@ const MAX_ENTRIES: usize = 512;
 /// Maximum combined length of a cached input's path, methods and tool. With [`MAX_ENTRIES`], this bounds an endpoint to
 /// about two megabytes.
 const MAX_INPUT_LEN: usize = 256;
+/// Maximum size of a cached input's token, in bytes. It has room for about 20 group IDs, and at most triples that bound.
+const MAX_TOKEN_SIZE: usize = 2048;
+/// The bytes that a string of a token occupies besides its text: a pointer, reference counts and the allocator's header.
+const STRING_OVERHEAD: usize = 48;
 /// More than the number of busy endpoints on any node. Beyond it, the least recently used endpoint is evicted.
 const MAX_ENDPOINTS: usize = 256;
 
@@ -114,11 +121,19 @@ impl DecisionCache {
     }
 }
 
-/// Returns whether `input` is too long, or has a token, which a decision must not outlive.
+/// Returns whether `input` is too large.
 fn is_uncacheable(input: &Input) -> bool {
     let chosen = [input.path(), input.method(), input.mcp_method(), input.mcp_tool()];
     let len: usize = chosen.into_iter().flatten().map(str::len).sum();
-    input.token().is_some() || len > MAX_INPUT_LEN
+    len > MAX_INPUT_LEN || input.token().is_some_and(|token| token_size(token) > MAX_TOKEN_SIZE)
+}
+
+fn token_size(token: &Token) -> usize {
+    // Exhaustive, so that a new field cannot be forgotten.
+    let Token { issuer, subject, claims } = token;
+
+    let claims = claims.iter().flat_map(|(name, values)| values.iter().chain([name]));
+    claims.chain(subject).chain([issuer]).map(|text| text.len() + STRING_OVERHEAD).sum()
 }
 
 #[cfg(test)]

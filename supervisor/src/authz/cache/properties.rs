@@ -2,7 +2,7 @@
 
 use nova_engine::data::{NodeData, RuleEntry};
 use nova_engine::engine::Evaluator;
-use nova_engine::input::{FilteredContent, McpMessage, Peer};
+use nova_engine::input::{FilteredContent, McpMessage, Peer, Token};
 use nova_engine::path::CanonicalPath;
 use nova_engine::path::pattern::PathPattern;
 use nova_model::host::Host;
@@ -20,7 +20,10 @@ const POD: &str = "pod";
 const PATTERN_SEGMENTS: &[&str] = &["a", "b", "ab", "*", "*"];
 /// IDs, literals, their near misses, and every kind of ambiguity.
 const SEGMENTS: &[&str] = &["1", "x_-", "a", "b", "ab", "A", "a1", "", "*", "1;p", "1%3Bp", "a%2Fb", "%2561", ".."];
-const SITE_MODULE: &str = "package nova.site\ndeny contains \"no\" if contains(input.path, \"x_\")";
+const SITE_MODULE: &str = r#"package nova.site
+deny contains "path" if contains(input.path, "x_")
+deny contains "claim" if input.jwt.claims.team[_] == "red""#;
+const ISSUERS: [&str; 2] = ["https://a.example", "https://b.example"];
 
 fn rule_options() -> Vec<Value> {
     vec![
@@ -34,6 +37,37 @@ fn rule_options() -> Vec<Value> {
         json!({"mcp": {"tools": {"search": true}, "methods": {}}}),
         json!({"prefix": ["/a"]}),
     ]
+}
+
+fn token_conditions() -> Vec<Value> {
+    vec![
+        json!({"issuer": ISSUERS[0], "subject": "alice", "claims": {}}),
+        json!({"issuer": ISSUERS[0], "claims": {"role": {"admin": true}}}),
+        json!({"issuer": ISSUERS[0], "subject": "alice", "claims": {"role": {"admin": true}}}),
+    ]
+}
+
+/// Returns a token that meets every condition, and those that differ from it in one field.
+fn tokens() -> Vec<Arc<Token>> {
+    let changes = [
+        json!({}),
+        json!({"issuer": ISSUERS[1]}),
+        json!({"subject": "bob"}),
+        json!({"subject": null}),
+        json!({"claims": {}}),
+        json!({"claims": {"role": ["guest"]}}),
+        json!({"claims": {"role": ["guest", "admin"]}}),
+        json!({"claims": {"team": ["admin"]}}),
+        json!({"claims": {"role": ["admin"], "team": ["red"]}}),
+    ];
+
+    let mut tokens = Vec::new();
+    for change in changes {
+        let mut token = json!({"issuer": ISSUERS[0], "subject": "alice", "claims": {"role": ["admin"]}});
+        token.as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
+        tokens.push(serde_json::from_value(token).unwrap());
+    }
+    tokens
 }
 
 prop_compose! {
@@ -60,7 +94,8 @@ prop_compose! {
 prop_compose! {
     /// Spreads rules over a workload and a group of its pods, and over exact and wildcard hosts.
     fn data()(
-        mut tables in vec(vec(rule(), 0..3), 3),
+        mut tables in vec(vec(rule(), 0..3), 4),
+        conditions in vec(select(token_conditions()), 2),
         audit in weighted(0.3),
         has_ceiling in weighted(0.1),
         has_site_module in weighted(0.1),
@@ -73,6 +108,10 @@ prop_compose! {
             data["targets"]["t/w"][&rule.id] = json!([target]);
         }
 
+        for (rule, condition) in tables[3].iter_mut().zip(conditions) {
+            rule.jwt = Some(serde_json::from_value(condition).unwrap());
+        }
+
         let id = "spiffe://t/t/t/w/w";
         data["workloads"]["t/w"] = json!({"tenant": "t", "spiffe_id": id});
         data["pods"]["t/w@pod"] = json!({"tenant": "t", "spiffe_id": id, "groups": ["t/w", "g"]});
@@ -80,6 +119,7 @@ prop_compose! {
         data["egress"]["t/w"] = json!({"exact": {"a.example:443": tables[0]}, "public": {"443": tables[1]}});
         data["egress"]["g"] = json!({"suffix": [{"suffix": ".example", "port": 443, "rules": tables[2]}]});
         data["ingress"]["t/w"]["web"] = json!({"cidr": [{"cidr": "10.0.0.0/8", "rules": tables[0]}]});
+        data["ingress"]["t/w"]["web"]["jwt"][ISSUERS[0]] = json!(tables[3]);
         data["ingress"]["g"]["web"] = json!({"cidr": [{"cidr": "0.0.0.0/0", "rules": tables[2]}]});
 
         data["tenants"]["t"]["audit"] = json!(audit);
@@ -97,12 +137,13 @@ prop_compose! {
 }
 
 prop_compose! {
-    /// Returns requests that differ in one segment.
+    /// Returns requests that differ in one segment, or in their token.
     fn similar_requests()(
         connection in select(connections()),
         mut segments in vec(prop_oneof![3 => select(&SEGMENTS[..5]), 1 => select(SEGMENTS)], 1..4),
         position in 0..6_usize,
         variant in 0..12_u8,
+        token in proptest::option::of(select(tokens())),
     ) -> Vec<Input> {
         let position = position % segments.len();
         let mut requests = Vec::new();
@@ -112,6 +153,14 @@ prop_compose! {
             let path = CanonicalPath::parse(&target).ok().or_else(|| CanonicalPath::literal(&target)).unwrap();
             requests.push(request(&connection, &path, variant));
         }
+
+        // Egress inputs ignore a token.
+        let mut by_token: Vec<_> = tokens().into_iter().map(|token| requests[0].clone().with_token(token)).collect();
+        if let Some(token) = token {
+            requests = requests.into_iter().map(|request| request.with_token(Arc::clone(&token))).collect();
+        }
+
+        requests.append(&mut by_token);
         requests
     }
 }

@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 
 use nova_engine::data::NodeData;
 use nova_engine::decision::Decision;
-use nova_engine::input::{Peer, Token};
+use nova_engine::input::Peer;
 use nova_engine::path::CanonicalPath;
 use nova_model::host::Host;
 
@@ -137,19 +137,39 @@ fn new_id_hits_with_own_input() {
     assert!(Arc::ptr_eq(&repeated.input, &hit.input), "a repeated path should reuse the input and its hash");
 }
 
-#[test]
-fn skips_tokens_and_engine_errors() {
-    let mut cache = new_cache();
+fn token_input(subject: &str, groups: &[&str]) -> Input {
     let peer = std::net::IpAddr::from([10, 0, 0, 1]);
     let request = Input::ingress_request("a", "https", &Peer::Anonymous, peer, "GET", &path("/v1"));
-    let token = Token { issuer: "https://issuer.example".into(), subject: None, claims: BTreeMap::new() };
-    let with_token = request.with_token(Arc::new(token));
-    assert!(with_token.token().is_some());
+    let claims = BTreeMap::from([("groups".into(), groups.iter().copied().map(Arc::from).collect())]);
+    let token = Token { issuer: "https://issuer.example".into(), subject: Some(subject.into()), claims };
+    request.with_token(Arc::new(token))
+}
 
-    insert(&mut cache, "pod-a", &with_token, granted());
-    insert(&mut cache, "pod-a", &with_token, denied());
-    assert!(cache.get("pod-a", &with_token).is_none());
+#[test]
+fn bounds_tokens_per_endpoint() {
+    let mut cache = new_cache();
+    let others = token_input("alice", &["dev"]);
+    insert(&mut cache, "pod-b", &others, granted());
 
+    for n in 0..3 * MAX_ENTRIES {
+        insert(&mut cache, "pod-a", &token_input(&format!("user-{n}"), &["dev"]), granted());
+        assert!(cache.endpoints["pod-a"].granted.len() <= MAX_ENTRIES);
+    }
+    assert!(cache.get("pod-b", &others).is_some());
+}
+
+#[test]
+fn skips_large_tokens() {
+    let mut cache = new_cache();
+    for large in [token_input(&"a".repeat(MAX_TOKEN_SIZE), &[]), token_input("alice", &[""; 64])] {
+        insert(&mut cache, "pod-a", &large, granted());
+        assert!(cache.get("pod-a", &large).is_none());
+    }
+}
+
+#[test]
+fn skips_engine_errors() {
+    let mut cache = new_cache();
     let input = request_input("x", "/v1");
     insert(&mut cache, "pod-x", &input, Decision::deny(DecisionReason::EngineError));
     assert!(cache.get("pod-x", &input).is_none());
