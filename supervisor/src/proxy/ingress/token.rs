@@ -12,12 +12,13 @@
 
 use std::cell::RefCell;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::SystemTime;
 
 use http::header;
 use nova_audit::Reason;
-use nova_engine::input::Input;
+use nova_engine::engine::Policy;
+use nova_engine::input::{Input, Token};
 use nova_engine::reference::port_tables;
 
 use super::Ingress;
@@ -29,8 +30,17 @@ use crate::protocol::message::Headers;
 
 const BEARER_SCHEME: &str = "bearer";
 
-/// A verified token and its SHA-256 digest, cached because clients reuse one token for many requests.
-type CachedToken = ([u8; 32], Rc<VerifiedToken>);
+/// A verified token and what each request needs of it, cached because clients reuse one token for many requests.
+struct CachedToken {
+    /// The SHA-256 digest of its text.
+    digest: [u8; 32],
+    verified: VerifiedToken,
+    peer_label: Arc<str>,
+    issuer_label: String,
+    /// The policy whose rules have selected the claims of `input`. They are the same for the whole connection.
+    policy: Weak<Policy>,
+    input: Arc<Token>,
+}
 
 /// Per-connection bearer token authenticator.
 pub(super) struct BearerAuth {
@@ -39,7 +49,7 @@ pub(super) struct BearerAuth {
     /// Whether the port accepts tokens, which identify callers in the absence of client certificates.
     enabled: bool,
     strip: bool,
-    cached: RefCell<Option<CachedToken>>,
+    cached: RefCell<Option<Rc<CachedToken>>>,
 }
 
 impl BearerAuth {
@@ -65,26 +75,21 @@ impl BearerAuth {
     ) -> Result<Permit, Reason> {
         // `peek` avoids contention on the reference count shared by all threads.
         let policy = self.enabled.then(|| ingress.policy.peek());
-        let policy = policy.as_ref().and_then(|policy| policy.as_deref());
+        let policy = policy.as_ref().and_then(|policy| policy.as_ref());
         let policy = policy.filter(|policy| port_tables(policy.data(), &input).any(|port| !port.jwt.is_empty()));
         let presented = policy.map(|_| extract_bearer_token(headers));
 
         let Some((policy, presented)) = policy.zip(presented) else { return ingress.decider.decide(input, record) };
-        let verified = match presented {
+        let token = match presented {
             Err(error) => return Err(deny(record, error)),
             Ok(None) => {
                 return ingress.decider.decide(input, record).map_err(|reason| map_missing_token(reason, record));
             }
-            Ok(Some(token)) => self.verify(token).map_err(|error| deny(record, error))?,
+            Ok(Some(token)) => self.verify(token, policy, &input).map_err(|error| deny(record, error))?,
         };
 
-        let (peer, issuer) = verified.audit_labels();
-        record.set_peer(peer.into(), Some(&issuer));
-        let issuer_rules =
-            port_tables(policy.data(), &input).filter_map(|port| port.jwt.get(verified.issuer())).flatten();
-        let claims = issuer_rules.filter_map(|rule| rule.jwt.as_ref()).flat_map(|jwt| jwt.claims.keys());
-        let token = verified.to_policy_token(claims.map(String::as_str));
-        ingress.decider.decide(input.with_token(token), record)
+        record.set_peer(Arc::clone(&token.peer_label), Some(&token.issuer_label));
+        ingress.decider.decide(input.with_token(Arc::clone(&token.input)), record)
     }
 
     /// Removes `Authorization` if the port is configured to hide it from the app.
@@ -96,20 +101,31 @@ impl BearerAuth {
 
     /// Returns the expiry of the most recently verified token, which belongs to the latest request.
     pub(super) fn token_expiry(&self) -> Option<SystemTime> {
-        self.cached.borrow().as_ref().map(|(_, verified)| verified.expires_at)
+        self.cached.borrow().as_ref().map(|cached| cached.verified.expires_at)
     }
 
-    fn verify(&self, token: &str) -> Result<Rc<VerifiedToken>, TokenError> {
+    fn verify(&self, token: &str, policy: &Arc<Policy>, request: &Input) -> Result<Rc<CachedToken>, TokenError> {
         let digest = digest(token);
-        if let Some((_, cached)) = self.cached.borrow().as_ref().filter(|(cached_digest, _)| *cached_digest == digest)
-            && self.issuers.is_still_valid(cached)
+        if let Some(cached) = self.cached.borrow().as_ref()
+            && cached.digest == digest
+            && cached.policy.as_ptr() == Arc::as_ptr(policy)
+            && self.issuers.is_still_valid(&cached.verified)
         {
             return Ok(Rc::clone(cached));
         }
 
-        let verified = Rc::new(self.issuers.verify(token, &self.spec.workload.spiffe_id)?);
-        self.cached.replace(Some((digest, Rc::clone(&verified))));
-        Ok(verified)
+        let verified = self.issuers.verify(token, &self.spec.workload.spiffe_id)?;
+        let (peer_label, issuer_label) = verified.audit_labels();
+
+        let rules = port_tables(policy.data(), request).filter_map(|port| port.jwt.get(verified.issuer())).flatten();
+        let claims = rules.filter_map(|rule| rule.jwt.as_ref()).flat_map(|jwt| jwt.claims.keys());
+        let input = verified.to_policy_token(claims.map(String::as_str));
+
+        let policy = Arc::downgrade(policy);
+        let cached =
+            Rc::new(CachedToken { digest, verified, peer_label: peer_label.into(), issuer_label, policy, input });
+        self.cached.replace(Some(Rc::clone(&cached)));
+        Ok(cached)
     }
 }
 

@@ -243,6 +243,21 @@ fn token_expiry_affects_only_new_requests() {
 }
 
 #[test]
+fn new_rule_sees_claim_of_cached_token() {
+    let node = start();
+    let mut tls = node.connect_mtls(None, EDGE_PORT).unwrap();
+    let delete = request("DELETE", Some(&token(|claims| claims["team"] = "ops".into())));
+    assert_eq!(tls.round_trip(&delete).status, 403);
+
+    let rules = format!("{}{RULES}", nova_testkit::RULES);
+    node.publish(&rules.replace("role: [admin, ops]", "team: [ops]"));
+    assert_eq!(tls.round_trip(&delete).status, 200);
+
+    node.publish(&rules);
+    assert_eq!(tls.round_trip(&delete).status, 403);
+}
+
+#[test]
 fn reloads_jwks_and_ignores_invalid_file() {
     let node = start();
     let mut tls = node.connect_mtls(None, EDGE_PORT).unwrap();
