@@ -46,6 +46,7 @@ use crate::policy::active::PolicyCell;
 
 pub use self::directory::CredentialDirError;
 use self::directory::DirectorySource;
+use self::echo::SecretCache;
 pub use self::echo::{EchoError, EchoScanner, Redactor, Secret};
 pub use self::error::InjectionError;
 pub use self::filter::{CredentialFilter, CredentialLocation};
@@ -70,6 +71,7 @@ pub struct Credential {
     value: CredentialValue,
     /// Set when its file is removed. All versions that the file has had share it.
     is_removed: Arc<AtomicBool>,
+    secrets: SecretCache,
 }
 
 impl Credential {
@@ -78,7 +80,7 @@ impl Credential {
         let unchanged_version = previous.filter(|previous| previous.value == value).map(Self::version);
         let version = unchanged_version.unwrap_or_else(|| NEXT_VERSION.fetch_add(1, Ordering::Relaxed));
         let is_removed = previous.map(|previous| Arc::clone(&previous.is_removed)).unwrap_or_default();
-        Self { name: name.to_owned(), version, value, is_removed }
+        Self { name: name.to_owned(), version, value, is_removed, secrets: SecretCache::default() }
     }
 
     pub fn name(&self) -> &str {
@@ -111,7 +113,7 @@ impl Credential {
 
     /// Parses a credential from file contents, for tests and fuzzing.
     pub fn parse(name: &str, file: &[u8]) -> Result<Self, InvalidCredentialError> {
-        Ok(Self { name: name.to_owned(), version: 0, value: CredentialValue::parse(file)?, is_removed: Arc::default() })
+        Ok(Self { version: 0, ..Self::new(name, CredentialValue::parse(file)?, None) })
     }
 }
 

@@ -3,21 +3,22 @@
 //!
 //! The secret is searched for verbatim, in base64 and in hex, both in the raw response and after unescaping it.
 
+mod patterns;
 mod redact;
 mod search;
 mod unescape;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD};
-use memchr::memmem;
-use nova_engine::data::CredentialForm;
-use zeroize::Zeroizing;
+use std::sync::{Arc, OnceLock};
 
+use nova_engine::data::CredentialForm;
+
+use self::patterns::Patterns;
 pub use self::redact::Redactor;
 pub use self::search::{EchoError, EchoScanner};
 use self::unescape::Unescaped;
 use super::Credential;
 use super::value::AwsKeys;
+use crate::limits::memory;
 use crate::protocol::message::Headers;
 
 /// Shorter secrets are not searched for, because they would match by chance.
@@ -27,31 +28,47 @@ const DUMMY_PASSWORDS: [&[u8]; 2] = [b"x-oauth-basic", b"api_token"];
 
 /// An injected secret, in every encoding in which a response might echo it.
 pub struct Secret {
-    encodings: Vec<Zeroizing<Vec<u8>>>,
+    /// One for each part that is searched for, such as a JWT and its signature.
+    parts: Vec<Arc<Patterns>>,
+}
+
+/// The secrets of one credential value, by form. Each is built on first use, and wiped with the value.
+#[derive(Default)]
+pub(super) struct SecretCache {
+    sigv4: OnceLock<Option<Arc<Secret>>>,
+    basic: OnceLock<Option<Arc<Secret>>>,
+    header: OnceLock<Option<Arc<Secret>>>,
+    verbatim: OnceLock<Option<Arc<Secret>>>,
 }
 
 impl Credential {
     /// Returns the secret contained in a request injected as `form`, or `None` if there is none or it is too short to
     /// search for.
-    pub(crate) fn injected_secret(&self, form: &CredentialForm) -> Option<Secret> {
-        let text = || self.value.text().unwrap_or_default();
-        let secret = match form {
-            CredentialForm::Sigv4 { .. } => return session_secret(self.value.keys()?),
-            CredentialForm::Basic => basic_secret(text()),
-            // Strip the scheme and parameter name, as in `Token token="s3cr3t"`.
-            CredentialForm::Header { .. } => unquote(after_delimiter(after_delimiter(text(), b' '), b'=')),
-            CredentialForm::Bearer | CredentialForm::Query { .. } | CredentialForm::Placeholder(_) => text(),
-            CredentialForm::Svid | CredentialForm::Certificate => return None,
-        };
+    pub(crate) fn injected_secret(&self, form: &CredentialForm) -> Option<Arc<Secret>> {
+        let SecretCache { sigv4, basic, header, verbatim } = &self.secrets;
+        let text = self.value.text().unwrap_or_default();
 
-        token_secret(secret)
+        match form {
+            CredentialForm::Sigv4 { .. } => get_or_build(sigv4, || session_secret(self.value.keys()?)),
+            CredentialForm::Basic => get_or_build(basic, || token_secret(basic_secret(text))),
+            CredentialForm::Header { .. } => get_or_build(header, || token_secret(header_secret(text))),
+            CredentialForm::Bearer | CredentialForm::Query { .. } | CredentialForm::Placeholder(_) => {
+                get_or_build(verbatim, || token_secret(text))
+            }
+            CredentialForm::Svid | CredentialForm::Certificate => None,
+        }
     }
+}
+
+fn get_or_build(slot: &OnceLock<Option<Arc<Secret>>>, build: impl FnOnce() -> Option<Secret>) -> Option<Arc<Secret>> {
+    // It outlasts the connection that first needs it.
+    slot.get_or_init(|| memory::uncharged(|| build().map(Arc::new))).clone()
 }
 
 fn token_secret(token: &[u8]) -> Option<Secret> {
     let whole = Secret::new(token)?;
     match jwt_signature(token).and_then(Secret::new) {
-        Some(signature) => Some(whole.merge(signature)),
+        Some(signature) => Some(whole.merge(&signature)),
         None => Some(whole),
     }
 }
@@ -62,7 +79,7 @@ fn session_secret(keys: &AwsKeys) -> Option<Secret> {
     let session = token_secret(keys.session.as_deref()?);
 
     // The secret key is not sent either, but the server may also be the STS that issued it.
-    session.into_iter().chain(Secret::new(&keys.secret)).reduce(Secret::merge)
+    session.into_iter().chain(Secret::new(&keys.secret)).reduce(|session, key| session.merge(&key))
 }
 
 /// Returns the last part of a JWT. A server may echo it beside the decoded claims, from which the token can be rebuilt.
@@ -80,6 +97,11 @@ fn basic_secret(text: &[u8]) -> &[u8] {
     // Some APIs expect an arbitrary single character as the password.
     let secret = if password.len() < 2 || DUMMY_PASSWORDS.contains(&password) { user } else { password };
     if secret.len() < MIN_SECRET_LEN { text } else { secret }
+}
+
+/// Strips the scheme and parameter name, as in `Token token="s3cr3t"`.
+fn header_secret(text: &[u8]) -> &[u8] {
+    unquote(after_delimiter(after_delimiter(text, b' '), b'='))
 }
 
 /// Returns the part after the first `delimiter` if it is long enough to search for, or else `text`.
@@ -100,27 +122,12 @@ impl Secret {
             return None;
         }
 
-        let mut encodings = vec![
-            Zeroizing::new(secret.to_vec()),
-            Zeroizing::new(hex::encode(secret).into_bytes()),
-            Zeroizing::new(hex::encode_upper(secret).into_bytes()),
-        ];
-
-        // Form URL encoding writes a space as `+`.
-        encodings.push(Zeroizing::new(secret.iter().map(|byte| if *byte == b' ' { b'+' } else { *byte }).collect()));
-        for offset in 0..3 {
-            encodings.extend(base64_patterns(secret, offset));
-        }
-
-        encodings.sort_unstable_by(|a, b| a.as_slice().cmp(b.as_slice()));
-        encodings.dedup();
-        Some(Self { encodings })
+        Some(Self { parts: vec![Arc::new(Patterns::new(secret))] })
     }
 
     /// Returns a value that matches both secrets.
-    pub(crate) fn merge(mut self, other: Self) -> Self {
-        self.encodings.extend(other.encodings);
-        self
+    pub(crate) fn merge(&self, other: &Self) -> Self {
+        Self { parts: [self.parts.as_slice(), &other.parts].concat() }
     }
 
     pub(crate) fn appears_in_headers(&self, headers: &impl Headers) -> bool {
@@ -129,44 +136,27 @@ impl Secret {
 
     /// Like [`Self::appears_in`], but ignores case, which servers and HTTP/2 change in names.
     fn appears_in_name(&self, name: &[u8]) -> bool {
-        if self.encodings.iter().all(|encoding| encoding.len() > name.len()) {
+        if self.encodings().all(|encoding| encoding.len() > name.len()) {
             return false;
         }
 
-        let lowercase = |text: &[u8]| Zeroizing::new(text.to_ascii_lowercase());
-        let encodings: Vec<_> = self.encodings.iter().map(|encoding| lowercase(encoding)).collect();
-        let contains = |text: &[u8]| {
-            let text = lowercase(text);
-            encodings.iter().any(|encoding| memmem::find(&text, encoding).is_some())
-        };
-
+        let contains = |text: &[u8]| self.parts.iter().any(|part| part.matches_ignoring_case(text));
         contains(name) || Unescaped::layers(name).any(|plain| contains(plain.bytes()))
     }
 
     /// Returns whether `text` contains the secret, literally or escaped.
     pub(crate) fn appears_in(&self, text: &[u8]) -> bool {
-        let contains = |text: &[u8]| self.encodings.iter().any(|encoding| memmem::find(text, encoding).is_some());
+        let contains = |text: &[u8]| self.parts.iter().any(|part| part.matches(text));
         contains(text) || Unescaped::layers(text).any(|plain| contains(plain.bytes()))
     }
 
-    fn max_len(&self) -> usize {
-        self.encodings.iter().map(|encoding| encoding.len()).max().unwrap_or_default()
+    fn encodings(&self) -> impl Iterator<Item = &[u8]> {
+        self.parts.iter().flat_map(|part| part.encodings())
     }
-}
 
-/// Returns the base64 characters that depend only on `secret` when it starts at `offset` (modulo 3) in the encoded
-/// data, in the standard and URL-safe alphabets.
-fn base64_patterns(secret: &[u8], offset: usize) -> [Zeroizing<Vec<u8>>; 2] {
-    let mut text = Zeroizing::new(vec![0; offset]);
-    text.reserve_exact(secret.len());
-    text.extend_from_slice(secret);
-
-    let range = (8 * offset).div_ceil(6)..8 * text.len() / 6;
-    let trim = |encoded: String| {
-        let encoded = Zeroizing::new(encoded);
-        Zeroizing::new(encoded.as_bytes().get(range.clone()).unwrap_or_default().to_vec())
-    };
-    [trim(STANDARD_NO_PAD.encode(&*text)), trim(URL_SAFE_NO_PAD.encode(&*text))]
+    fn max_len(&self) -> usize {
+        self.encodings().map(<[u8]>::len).max().unwrap_or_default()
+    }
 }
 
 #[cfg(test)]

@@ -39,7 +39,7 @@ impl Redactor<'_> {
         let secrets = current.map(|secret| &secret[..]).chain([self.assertion.as_bytes()]);
 
         let fragments = secrets.flat_map(|secret| secret.chunks(MIN_SECRET_LEN)).filter_map(Secret::new);
-        fragments.fold(Secret { encodings: Vec::new() }, Secret::merge)
+        Secret { parts: fragments.flat_map(|fragment| fragment.parts).collect() }
     }
 }
 

@@ -95,7 +95,7 @@ impl Secret {
 
     /// Returns the offset of the earliest match that is cut off by the end of `text`.
     fn partial_match_start(&self, text: &[u8]) -> Option<usize> {
-        let offsets = self.encodings.iter().filter_map(|encoding| {
+        let offsets = self.encodings().filter_map(|encoding| {
             let released = MAX_RELEASED_PREFIX.min(encoding.len() / 4);
             let from = text.len().saturating_sub(encoding.len() - 1);
             let mut starts = memchr::memchr_iter(encoding[0], &text[from..]).map(|offset| from + offset);

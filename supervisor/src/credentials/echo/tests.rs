@@ -1,5 +1,3 @@
-use std::sync::Arc;
-
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue};
 use nova_engine::data::InjectionPoints;
@@ -7,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn secret_for(file: &str, form: &CredentialForm) -> Option<Secret> {
+fn secret_for(file: &str, form: &CredentialForm) -> Option<Arc<Secret>> {
     Credential::parse("key", file.as_bytes()).unwrap().injected_secret(form)
 }
 
@@ -34,7 +32,7 @@ fn is_detected(file: &str, form: &CredentialForm, text: &str) -> bool {
 /// Scans `body` in chunks of `length` bytes. Returns the forwarded bytes, as `Err` if the secret was found.
 fn scan_chunked(file: &str, form: &CredentialForm, body: &[u8], length: usize) -> Result<Vec<u8>, Vec<u8>> {
     let Some(secret) = secret_for(file, form) else { return Ok(body.to_vec()) };
-    let mut scanner = EchoScanner::new(Arc::new(secret));
+    let mut scanner = EchoScanner::new(secret);
     let mut output = Vec::new();
     for chunk in body.chunks(length) {
         match scanner.scan(&Bytes::copy_from_slice(chunk), false) {
@@ -157,7 +155,7 @@ fn releases_only_short_prefix() {
         assert!(!output.contains("sk_li"), "{length}: {output}");
     }
 
-    let mut scanner = EchoScanner::new(Arc::new(secret_for("sk_live_0123456789", &CredentialForm::Bearer).unwrap()));
+    let mut scanner = EchoScanner::new(secret_for("sk_live_0123456789", &CredentialForm::Bearer).unwrap());
     for chunk in ["event: s\n\n", "ends in s", "sk_l", " and more text"].map(Bytes::from) {
         assert_eq!(scanner.scan(&chunk, false), Ok(chunk), "a short prefix must not be withheld");
     }
@@ -202,4 +200,21 @@ proptest! {
         let output = scan_chunked("abcabc-%-cba", &CredentialForm::Bearer, &body, length);
         prop_assert_eq!(output, Ok(body));
     }
+}
+
+#[test]
+fn builds_each_secret_once() {
+    let credential = Credential::parse("key", b"deploy-user:0123456789").unwrap();
+    let basic = credential.injected_secret(&CredentialForm::Basic).unwrap();
+    let bearer = credential.injected_secret(&CredentialForm::Bearer).unwrap();
+
+    assert!(Arc::ptr_eq(&basic, &credential.injected_secret(&CredentialForm::Basic).unwrap()));
+    assert!(basic.appears_in(b"0123456789") && !bearer.appears_in(b"0123456789"), "each form has its own secret");
+
+    let patterns = Arc::downgrade(&basic.parts[0]);
+    drop(basic);
+    assert!(patterns.upgrade().is_some());
+
+    drop(credential);
+    assert!(patterns.upgrade().is_none(), "the patterns should end with their credential");
 }

@@ -178,13 +178,13 @@ fn process_body(
 /// Returns the secret that the response must not echo, and disables response compression, which would hide it.
 pub(super) fn prepare_leak_check(injected: &[GrantedCredential], headers: &mut impl Headers) -> Option<Arc<Secret>> {
     let secrets = injected.iter().filter_map(|granted| granted.credential.injected_secret(&granted.form));
-    let secret = secrets.reduce(Secret::merge)?;
+    let secret = secrets.reduce(|merged, next| Arc::new(merged.merge(&next)))?;
 
     if headers.has(header::ACCEPT_ENCODING) {
         headers.set(header::ACCEPT_ENCODING, &HeaderValue::from_static("identity"));
     }
     headers.unset(HeaderName::from_static("grpc-accept-encoding"));
-    Some(Arc::new(secret))
+    Some(secret)
 }
 
 async fn wait_for_token(
