@@ -23,7 +23,7 @@ pub(crate) const FAILOVER_SCENARIOS: &[&str] = &["cluster::recovers", "cluster::
 /// Arguments of `cargo xtask bench`.
 #[derive(clap::Args)]
 pub(crate) struct Args {
-    /// Benchmark to run [default: ingress, egress, scale and containers]
+    /// Benchmark to run [default: apps, ingress, egress, scale and containers]
     #[arg(value_enum)]
     benchmark: Option<Benchmark>,
     /// Duration of each measurement in seconds
@@ -48,6 +48,8 @@ pub(crate) struct Args {
 
 #[derive(Clone, Copy, clap::ValueEnum)]
 enum Benchmark {
+    /// Calls between apps on two nodes, compared with two HAProxies and two Envoys
+    Apps,
     /// Inbound mTLS, compared with HAProxy, nginx and Envoy
     Ingress,
     /// Outbound proxy requests and tunnels, compared with Envoy
@@ -92,6 +94,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
         Some(Benchmark::Start) => start(args),
         Some(Benchmark::Policy) => policy(args),
         Some(Benchmark::Kubernetes) => kubernetes(args),
+        Some(Benchmark::Apps) => lab(args, Some("apps")),
         Some(Benchmark::Ingress) => lab(args, Some("ingress")),
         Some(Benchmark::Egress) => lab(args, Some("egress")),
         Some(Benchmark::Scale) => lab(args, Some("scale")),
@@ -103,11 +106,11 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
 /// Checks `--supervisor` and `--ghostunnel` before the long build.
 fn check_programs(args: &Args) -> anyhow::Result<()> {
-    use Benchmark::{Containers, Egress, Ingress, Scale};
+    use Benchmark::{Apps, Containers, Egress, Ingress, Scale};
 
     if args.supervisor.is_some() {
-        let is_supported = matches!(args.benchmark, None | Some(Ingress | Egress | Scale | Containers));
-        ensure!(is_supported, "--supervisor applies only to `ingress`, `egress`, `scale` and `containers`");
+        let is_supported = matches!(args.benchmark, None | Some(Apps | Ingress | Egress | Scale | Containers));
+        ensure!(is_supported, "--supervisor applies only to `apps`, `ingress`, `egress`, `scale` and `containers`");
     }
     if args.ghostunnel.is_some() {
         ensure!(matches!(args.benchmark, None | Some(Ingress)), "--ghostunnel applies only to `ingress`");

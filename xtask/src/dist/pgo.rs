@@ -20,8 +20,10 @@ const RAW_PROFILE: &str = "%m%c.profraw";
 const CONTINUOUS_MODE: &str = "-Cllvm-args=-runtime-counter-relocation";
 /// Continuous mode records no value profiles, so neither build may expect them.
 const NO_VALUE_PROFILES: &str = "-Cllvm-args=-disable-vp";
-const TRAINING_CASES: &str = "keep-alive,headers,tcp,grpc,new-connection,megabyte,unique-path,app-to-app,rules,\
-                              plain,tls,credential,intercepted,new-tunnel,download,upload";
+const TRAINING_CASES: &str = "app-http,app-http-full,app-grpc,app-connection,app-tcp,app-megabyte,keep-alive,grpc,\
+                              new-connection,token,unique-path,plain,credential,intercepted,events,new-tunnel,\
+                              download,upload";
+const TRAINING_ROWS: [&str; 6] = ["nova", "nova, no relay", "token", "new ID", "uncached", "credential"];
 
 /// The supervisors, built with profile-guided optimization.
 pub(crate) struct OptimizedSupervisors {
@@ -87,7 +89,7 @@ fn train(supervisor: &Path, profdata: &Path) -> anyhow::Result<PathBuf> {
     let mut bench = bench::lab_command()?;
     bench.arg("--supervisor").arg(supervisor);
     bench.args(["--rounds=1", "--seconds=2", "--case", TRAINING_CASES]);
-    bench.args(["--row=nova", "--row=nova, relay", "--row=new ID", "--row=uncached"]);
+    bench.args(TRAINING_ROWS.map(|row| format!("--row={row}")));
     report::command("training the supervisor", bench.env("LLVM_PROFILE_FILE", raw.join(RAW_PROFILE)))?;
 
     let counts = work.join("supervisor.profdata");

@@ -5,14 +5,14 @@ use super::table::Table;
 use super::target::Target;
 use super::testbed::Proxy;
 
-/// Name of the row with one hop through the supervisor.
+/// Name of the row with the path that users get: through the relay, on a framed link.
 pub(super) const NOVA: &str = "nova";
-/// Name of the row that also passes through the muxer and the relay.
-pub(super) const NOVA_RELAYED: &str = "nova, relay";
+pub(super) const NOVA_UNFRAMED: &str = "nova, unframed";
+/// Name of the row in which the app terminates an unframed link itself, so that there is one hop.
+pub(super) const NOVA_NO_RELAY: &str = "nova, no relay";
 pub(super) const HAPROXY: &str = "HAProxy";
-/// Name of the row in which HAProxy neither checks paths, replaces headers nor logs.
-pub(super) const HAPROXY_BARE: &str = "HAProxy, bare";
 pub(super) const TWO_HAPROXIES: &str = "two HAProxies";
+pub(super) const TWO_ENVOYS: &str = "two Envoys";
 pub(super) const NGINX: &str = "nginx";
 pub(super) const ENVOY: &str = "Envoy";
 pub(super) const GHOSTUNNEL: &str = "Ghostunnel";
@@ -48,6 +48,8 @@ pub(super) enum Pattern {
     Download,
     /// Endless request bodies, counted in MiB.
     Upload,
+    /// Endless streams of server-sent events, counted in events.
+    Events,
 }
 
 /// A load on one route through one proxy.
@@ -66,8 +68,6 @@ pub(super) struct Row {
     pub(super) denied: Vec<(Target, Denial)>,
     /// The `kind` of audit record that the supervisor must write for every operation.
     pub(super) audit_kind: Option<&'static str>,
-    /// The number of such records per operation.
-    pub(super) audit_records: usize,
     /// Whether to report new upstream connections.
     pub(super) counts_dials: bool,
 }
@@ -103,7 +103,6 @@ impl Row {
             target,
             denied,
             audit_kind,
-            audit_records: 1,
             counts_dials: false,
         }
     }

@@ -106,6 +106,16 @@ impl Client {
         Ok(())
     }
 
+    /// Reads more of an event stream, and returns the number of events in it. Each has one `@`.
+    pub(super) async fn read_events(&mut self) -> anyhow::Result<usize> {
+        let len = read(&mut self.stream, &mut self.buffer).await?;
+        let received = &self.buffer[..len];
+
+        let is_error = received.starts_with(b"HTTP/") && !received.starts_with(b"HTTP/1.1 200 ");
+        ensure!(!is_error, "unexpected response: {}", String::from_utf8_lossy(received));
+        Ok(received.iter().filter(|byte| **byte == b'@').count())
+    }
+
     /// Sends `remaining` body bytes.
     pub(super) async fn send_body(&mut self, mut remaining: usize) -> anyhow::Result<()> {
         while remaining > 0 {
@@ -116,7 +126,7 @@ impl Client {
         Ok(self.stream.flush().await?)
     }
 
-    /// Sends a request head. The body follows with [`Client::send_body`].
+    /// Sends a request head. Any body follows with [`Client::send_body`].
     pub(super) async fn send_head(&mut self, request: &str) -> anyhow::Result<()> {
         Ok(self.stream.write_all(request.as_bytes()).await?)
     }

@@ -89,7 +89,7 @@ pub(super) fn measure(row: &Row, duration: Duration) -> anyhow::Result<Sample> {
             total.merge(thread.join().map_err(|_| anyhow!("load generator thread panicked"))??);
         }
 
-        row.proxy.finish_log(row.audit_kind, total.completed * row.audit_records)?;
+        row.proxy.finish_log(row.audit_kind, total.completed)?;
 
         let mut sample = total.into_sample(duration, proxy, relays)?;
         if row.counts_dials {
@@ -107,7 +107,7 @@ pub(super) fn check_enforcement(row: &Row) -> anyhow::Result<()> {
         _ => Client::connect(target).await?.round_trip(&target.next_request()).await,
     };
     block_on(async {
-        if !matches!(row.pattern, Pattern::Download | Pattern::Upload) {
+        if !matches!(row.pattern, Pattern::Download | Pattern::Upload | Pattern::Events) {
             let status = send(&row.target).await.context("allowed request failed")?;
             ensure!(status == 200, "allowed request got status {status}");
         }
@@ -208,7 +208,7 @@ async fn run_connection(
     };
 
     let mut remaining = 0;
-    if *pattern == Pattern::Upload {
+    if matches!(pattern, Pattern::Upload | Pattern::Events) {
         client.send_head(&target.request).await?;
     }
 
@@ -234,6 +234,12 @@ async fn run_connection(
                 remaining = remaining.saturating_sub(LARGE_BODY_LEN);
             }
             Pattern::Upload => with_timeout(client.send_body(LARGE_BODY_LEN)).await?,
+            Pattern::Events => {
+                while remaining == 0 {
+                    remaining = with_timeout(client.read_events()).await?;
+                }
+                remaining -= 1;
+            }
             _ => client.request(target).await?,
         }
 
@@ -288,10 +294,10 @@ impl Stats {
             (Metric::PerSecond, rate),
             (Metric::P50Ms, percentile_ms(50)),
             (Metric::P99Ms, percentile_ms(99)),
-            (Metric::CpuUs, proxy_cores * 1e6 / rate),
+            (Metric::CpuUs, (proxy_cores + relay_cores) * 1e6 / rate),
+            (Metric::ProxyUs, proxy_cores * 1e6 / rate),
         ];
 
-        values.extend((relay_cores > 0.0).then_some((Metric::TotalUs, (proxy_cores + relay_cores) * 1e6 / rate)));
         values.extend((self.errors > 0).then_some((Metric::Errors, self.errors.into())));
         Ok(Sample { count, values })
     }

@@ -37,6 +37,9 @@ pub(super) fn under_load(args: &Args, rows: impl IntoIterator<Item = Row>) -> an
     for row in &rows {
         table.compare(row.name, row.parameter, row.baseline, Metric::CpuUs);
     }
+    if rows.iter().all(|row| row.proxy.other_pids.is_empty()) {
+        table.remove_column(Metric::ProxyUs);
+    }
 
     Ok(table)
 }

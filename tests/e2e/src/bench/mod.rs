@@ -1,10 +1,11 @@
 //! `nova-scenario bench`: compares the supervisor with another proxy doing the same job.
 //!
 //! On a busy machine only ratios within a round are meaningful, so the proxies alternate in short runs and the report
-//! shows the median over all rounds. `ingress`, `egress`, `scale` and `containers` define the cases. Each case starts
-//! its own processes and produces a `table`, from which `report` and `summary` are rendered. `syscalls` compares an app
-//! with and without syscall supervision.
+//! shows the median over all rounds. `apps`, `ingress`, `egress`, `scale` and `containers` define the cases. Each case
+//! starts its own processes and produces a `table`, from which `report` and `summary` are rendered. `syscalls` compares
+//! an app with and without syscall supervision.
 
+mod apps;
 mod audit_log;
 mod case;
 mod client;
@@ -38,20 +39,21 @@ pub use containers::app;
 use report::Report;
 use table::Table;
 
-const SUITES: [&Suite; 4] = [&ingress::SUITE, &egress::SUITE, &scale::SUITE, &containers::SUITE];
+const SUITES: [&Suite; 5] = [&apps::SUITE, &ingress::SUITE, &egress::SUITE, &scale::SUITE, &containers::SUITE];
 
-const DEFAULT_ROUNDS: usize = 5;
-/// Noisy cases that have a target get more rounds. Cases with long and steady rounds get fewer.
-const CASE_ROUNDS: [(usize, &[&str]); 2] = [
-    (9, &["unique-path", "connections", "pair-tcp", "audit-budget"]),
-    (3, &["idle-mtls", "idle-proxy", "idle-tunnel", "idle-endpoints", "addresses", "burst"]),
+const DEFAULT_ROUNDS: usize = 3;
+/// Cases that have a target get more rounds. A round of `app-pause` is two calls, and `app-idle` only counts.
+const CASE_ROUNDS: [(usize, &[&str]); 3] = [
+    (15, &["app-pause"]),
+    (5, &["app-http", "grpc", "token", "unique-path", "events", "audit-budget"]),
+    (1, &["app-idle"]),
 ];
 
 /// Arguments of `nova-scenario bench`.
 #[derive(Clone, clap::Args)]
 pub struct Args {
     /// Suite to run [default: all except syscalls]
-    #[arg(value_parser = ["ingress", "egress", "scale", "containers", "syscalls"])]
+    #[arg(value_parser = ["apps", "ingress", "egress", "scale", "containers", "syscalls"])]
     suite: Option<String>,
     /// Directory containing the optimized binaries
     #[arg(long)]
@@ -66,9 +68,9 @@ pub struct Args {
     #[arg(long)]
     ghostunnel: Option<PathBuf>,
     /// Duration of each measurement, in seconds
-    #[arg(long, default_value = "0.5", value_parser = parse_seconds)]
+    #[arg(long, default_value = "3", value_parser = parse_seconds)]
     seconds: Duration,
-    /// Number of measurements per row [default: 3 to 9, by case]
+    /// Number of measurements per row [default: 3 for most cases]
     #[arg(long)]
     rounds: Option<NonZeroUsize>,
     /// Run only these cases, separated by commas
@@ -175,10 +177,10 @@ mod tests {
     #[test]
     fn rounds_override_case_defaults() {
         let default = Cli::parse_from(["bench", "--bins=."]).args;
-        assert_eq!(default.for_case("connections").rounds(), 9);
         assert_eq!(default.for_case("grpc").rounds(), 5);
+        assert_eq!(default.for_case("connections").rounds(), 3);
 
         let explicit = Cli::parse_from(["bench", "--bins=.", "--rounds=2"]).args;
-        assert_eq!(explicit.for_case("connections").rounds(), 2);
+        assert_eq!(explicit.for_case("grpc").rounds(), 2);
     }
 }

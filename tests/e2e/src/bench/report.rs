@@ -18,6 +18,8 @@ use super::table::{Format, Table};
 pub(super) struct Report {
     date: String,
     machine: String,
+    /// The origin of the supervisor.
+    build: &'static str,
     seconds: f64,
     rounds: usize,
     summary: Vec<Outcome>,
@@ -42,6 +44,7 @@ impl Report {
         Ok(Self {
             date: today()?,
             machine: describe_machine()?,
+            build: if args.supervisor.is_some() { "that of `--supervisor`" } else { "that of `cargo xtask install`" },
             seconds,
             rounds,
             summary: vec![],
@@ -103,8 +106,10 @@ impl Report {
 
     /// Lists the date, the machine and the programs that `cases` measured.
     fn conditions<'a>(&self, cases: impl Iterator<Item = &'a CaseReport> + Clone) -> String {
-        let Self { date, machine, rounds, seconds, .. } = self;
-        let mut text = format!("- date: {date}\n- machine: {machine}\n- rounds: {rounds} of {seconds} s per row");
+        let Self { date, machine, build, rounds, seconds, .. } = self;
+        let mut text = format!(
+            "- date: {date}\n- machine: {machine}\n- build: {build}\n- rounds: {rounds} of {seconds} s per row"
+        );
 
         let mut exceptions: BTreeMap<usize, Vec<&str>> = BTreeMap::new();
         for report in cases.clone().filter(|report| report.rounds != *rounds) {

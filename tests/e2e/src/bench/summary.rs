@@ -3,13 +3,16 @@
 use serde::Serialize;
 
 use self::Target::{AtLeast, AtMost};
-use super::case::{ENVOY, GHOSTUNNEL, HAPROXY, HAPROXY_BARE, NGINX, NOVA, NOVA_RELAYED, TWO_HAPROXIES};
+use super::apps::GRPC_ROW;
+use super::case::{ENVOY, GHOSTUNNEL, HAPROXY, NGINX, NOVA, NOVA_NO_RELAY, NOVA_UNFRAMED, TWO_ENVOYS, TWO_HAPROXIES};
 use super::containers::{OVER_BUDGET, WITHIN_BUDGET};
-use super::ingress::{NEW_ID, REPEATED, UNCACHED};
+use super::egress::{WITH_CREDENTIAL, WITHOUT_CREDENTIAL};
+use super::ingress::{CERTIFICATE, NEW_ID, REPEATED, TOKEN, UNCACHED};
 use super::scale::PROXIES;
 use super::scale::neighbour::{DOWNLOAD, TINY_DOWNLOAD, TINY_UPLOAD};
 use super::table::Metric::{
-    self, ConnectionKb, CpuPercent, CpuUs, GrowthRatio, P50Ms, P99Ms, PerSecond, Ratio, ReloadedRssMib, RssMib, TotalUs,
+    self, ConnectionKb, CpuPercent, CpuUs, Dials, GrowthRatio, P50Ms, P99Ms, PerSecond, ProxyUs, Ratio, ReloadedRssMib,
+    RssMib,
 };
 use super::table::{Format, Spread, Table};
 use crate::plot::{self, Panel};
@@ -37,46 +40,58 @@ enum Target {
 }
 
 const HEADLINES: &[Headline] = &[
-    Headline::new("request, 10 clients / HAProxy", "connections", HAPROXY).at(10).target(AtMost(0.85)),
-    Headline::new("request, 100 clients / HAProxy", "connections", HAPROXY).at(100).target(AtMost(0.85)).plotted(),
-    Headline::new("request, 1,000 clients / HAProxy", "connections", HAPROXY).at(1000).target(AtMost(0.85)),
-    Headline::new("request, 10 clients / nginx", "connections", NGINX).at(10).target(AtMost(1.25)),
-    Headline::new("request, 100 clients / nginx", "connections", NGINX).at(100).target(AtMost(1.25)).plotted(),
-    Headline::new("request, 1,000 clients / nginx", "connections", NGINX).at(1000).target(AtMost(1.25)),
-    Headline::new("request, 64 clients / Envoy", "keep-alive", ENVOY).plotted(),
-    Headline::new("request, framed / HAProxy", "keep-alive", HAPROXY).row(NOVA_RELAYED),
-    Headline::new("request, 15 headers / HAProxy", "headers", HAPROXY).plotted(),
-    Headline::new("request, 15 headers / nginx", "headers", NGINX),
-    Headline::new("request, 1 client / HAProxy (p99)", "connections", HAPROXY).at(1).metric(P99Ms),
-    Headline::new("request, 1,000 clients / HAProxy (p99)", "connections", HAPROXY).at(1000).metric(P99Ms),
-    Headline::new("request, half capacity / HAProxy (p99)", "latency", HAPROXY).at(50).metric(P99Ms),
+    Headline::new("app to app, HTTP / 2 HAProxies", "app-http", TWO_HAPROXIES).plotted(),
+    Headline::new("app to app, HTTP / 2 Envoys", "app-http", TWO_ENVOYS).plotted(),
+    Headline::new("app to app, HTTP, full load / 2 HAProxies", "app-http-full", TWO_HAPROXIES).plotted(),
+    Headline::new("app to app, HTTP, full load / 2 Envoys", "app-http-full", TWO_ENVOYS).plotted(),
+    Headline::new("app to app, gRPC / 2 HAProxies", "app-grpc", TWO_HAPROXIES).plotted(),
+    Headline::new("app to app, gRPC / 2 Envoys", "app-grpc", TWO_ENVOYS).plotted(),
+    Headline::new("app to app, new connection / 2 HAProxies", "app-connection", TWO_HAPROXIES).plotted(),
+    Headline::new("app to app, new connection / 2 Envoys", "app-connection", TWO_ENVOYS).plotted(),
+    Headline::new("app to app, TCP / 2 HAProxies", "app-tcp", TWO_HAPROXIES).plotted(),
+    Headline::new("app to app, TCP / 2 Envoys", "app-tcp", TWO_ENVOYS).plotted(),
+    Headline::new("app to app, 1 MiB / 2 HAProxies", "app-megabyte", TWO_HAPROXIES).plotted(),
+    Headline::new("app to app, 1 MiB / 2 Envoys", "app-megabyte", TWO_ENVOYS).plotted(),
+    Headline::new("HTTP, supervisors only / 2 HAProxies", "app-http", TWO_HAPROXIES).metric(ProxyUs),
+    Headline::new("HTTP, unframed / 2 HAProxies", "app-http", TWO_HAPROXIES).row(NOVA_UNFRAMED),
+    Headline::new("the same, supervisors only", "app-http", TWO_HAPROXIES).row(NOVA_UNFRAMED).metric(ProxyUs),
+    Headline::column("HTTP after 30 s (new connections)", "app-idle", Dials).target(AtMost(0.0)),
+    Headline::column("gRPC after 30 s (new connections)", "app-idle", Dials).row(GRPC_ROW).target(AtMost(0.0)),
+    Headline::column("gRPC after 1.5 s / after 0.5 s (latency)", "app-pause", Ratio).target(AtMost(1.15)),
+    Headline::new("ingress, HTTP / HAProxy", "keep-alive", HAPROXY).plotted(),
+    Headline::new("ingress, HTTP / nginx", "keep-alive", NGINX),
+    Headline::new("ingress, HTTP / Envoy", "keep-alive", ENVOY).plotted(),
+    Headline::new("ingress, HTTP, no relay / HAProxy", "keep-alive", HAPROXY).row(NOVA_NO_RELAY),
+    Headline::new("ingress, gRPC / HAProxy", "grpc", HAPROXY),
+    Headline::new("ingress, gRPC, supervisor only / HAProxy", "grpc", HAPROXY).metric(ProxyUs),
+    Headline::new("ingress, gRPC, no relay / HAProxy", "grpc", HAPROXY).row(NOVA_NO_RELAY),
+    Headline::new("ingress, new connection / HAProxy", "new-connection", HAPROXY),
+    Headline::new("ingress, TCP / HAProxy", "tcp", HAPROXY),
+    Headline::new("ingress, TCP / Ghostunnel", "tcp", GHOSTUNNEL),
+    Headline::new("ingress, 1,000 clients / HAProxy (p99)", "connections", HAPROXY).at(1000).metric(P99Ms),
+    Headline::new("ingress, half capacity / HAProxy (p99)", "latency", HAPROXY).at(50).metric(P99Ms),
+    Headline::new("idle mTLS connection / HAProxy (memory)", "idle-mtls", HAPROXY)
+        .row(NOVA_NO_RELAY)
+        .metric(ConnectionKb),
+    Headline::new("bearer token / certificate", "token", CERTIFICATE).row(TOKEN).target(AtMost(1.25)),
     Headline::new("path with a new ID / repeated path", "unique-path", REPEATED).row(NEW_ID).target(AtMost(1.1)),
-    Headline::new("path with a new ID / HAProxy", "unique-path", HAPROXY).row(NEW_ID).plotted(),
     Headline::new("uncached decision / repeated path", "unique-path", REPEATED).row(UNCACHED),
-    Headline::new("uncached decision / HAProxy", "unique-path", HAPROXY).row(UNCACHED).plotted(),
     Headline::column("uncached decision, 100 rules / 1 rule", "rules", GrowthRatio).row(UNCACHED).at(100),
-    Headline::new("unary gRPC call / HAProxy", "grpc", HAPROXY).plotted(),
-    Headline::new("new mTLS connection / HAProxy", "new-connection", HAPROXY_BARE).plotted(),
-    Headline::new("1 MiB response / HAProxy", "megabyte", HAPROXY).plotted(),
-    Headline::new("TCP round trip / HAProxy", "tcp", HAPROXY).plotted(),
-    Headline::new("TCP round trip / Ghostunnel", "tcp", GHOSTUNNEL).plotted(),
-    Headline::new("idle mTLS connection / HAProxy (memory)", "idle-mtls", HAPROXY).metric(ConnectionKb),
-    Headline::new("egress request, plain / Envoy", "plain", ENVOY),
-    Headline::new("egress request, TLS / Envoy", "tls", ENVOY).plotted(),
-    Headline::new("egress request, credential / Envoy", "credential", ENVOY),
-    Headline::new("egress request, intercepted / Envoy", "intercepted", ENVOY),
-    Headline::new("new tunnel / Envoy", "new-tunnel", ENVOY),
-    Headline::new("bulk download / Envoy", "download", ENVOY),
-    Headline::new("bulk upload / Envoy", "upload", ENVOY),
-    Headline::new("bulk download, framed / Envoy", "download", ENVOY).row(NOVA_RELAYED),
-    Headline::new("bulk upload, framed / Envoy", "upload", ENVOY).row(NOVA_RELAYED),
+    Headline::new("egress, plain / Envoy", "plain", ENVOY),
+    Headline::new("egress, credential / Envoy", "credential", ENVOY).plotted(),
+    Headline::new("egress, intercepted / Envoy", "intercepted", ENVOY),
+    Headline::new("egress, new tunnel / Envoy", "new-tunnel", ENVOY),
+    Headline::new("egress, download / Envoy", "download", ENVOY).plotted(),
+    Headline::new("egress, upload / Envoy", "upload", ENVOY),
+    Headline::new("event, credential / none (supervisor)", "events", WITHOUT_CREDENTIAL)
+        .row(WITH_CREDENTIAL)
+        .metric(ProxyUs)
+        .target(AtMost(1.5)),
     Headline::new("idle proxy connection / Envoy (memory)", "idle-proxy", ENVOY).metric(ConnectionKb),
-    Headline::pair("containers, TCP, 1 client / 2 HAProxies", "pair-tcp", 1).target(AtMost(1.45)),
-    Headline::pair("containers, TCP, 32 clients / 2 HAProxies", "pair-tcp", 32).target(AtMost(1.45)).plotted(),
-    Headline::pair("containers, HTTP, 1 client / 2 HAProxies", "pair-http", 1),
-    Headline::pair("containers, HTTP, 32 clients / 2 HAProxies", "pair-http", 32).plotted(),
-    Headline::pair("containers, new connection / 2 HAProxies", "pair-connection", 1).plotted(),
-    Headline::pair("containers, 1 MiB response / 2 HAProxies", "pair-megabyte", 1),
+    Headline::new("containers, HTTP / 2 HAProxies", "pair-http", TWO_HAPROXIES).at(32),
+    Headline::new("containers, new connection / 2 HAProxies", "pair-connection", TWO_HAPROXIES).at(1),
+    Headline::new("containers, TCP / 2 HAProxies", "pair-tcp", TWO_HAPROXIES).at(32),
+    Headline::new("containers, 1 MiB / 2 HAProxies", "pair-megabyte", TWO_HAPROXIES).at(1),
     Headline::column("call during a burst / the burst (time)", "burst", Ratio).target(AtMost(0.4)),
     Headline::neighbour("beside tiny chunks down / a download (p50)", TINY_DOWNLOAD),
     Headline::neighbour("beside tiny chunks up / a download (p50)", TINY_UPLOAD),
@@ -101,14 +116,9 @@ pub(super) struct Outcome {
 }
 
 impl Headline {
-    /// Compares the supervisor's CPU time with that of the row `baseline`.
+    /// Compares the CPU time of nova, relays included, with that of the row `baseline`.
     const fn new(label: &'static str, case: &'static str, baseline: &'static str) -> Self {
         Self { baseline: Some(baseline), ..Self::column(label, case, CpuUs) }
-    }
-
-    /// Compares the CPU time of the whole path between two apps.
-    const fn pair(label: &'static str, case: &'static str, clients: u32) -> Self {
-        Self::new(label, case, TWO_HAPROXIES).at(clients).metric(TotalUs)
     }
 
     /// Compares the latency of a call beside the traffic of `row` with that beside a download.
@@ -193,7 +203,7 @@ pub(super) fn render(outcomes: &[Outcome], format: Format) -> String {
 pub(super) fn comparison_plot(outcomes: &[Outcome]) -> anyhow::Result<String> {
     let plotted = outcomes.iter().filter(|outcome| HEADLINES[outcome.position].is_plotted && outcome.is_valid());
     let bars: Vec<_> = plotted.map(|outcome| (outcome.label, outcome.ratio.median)).collect();
-    plot::ratios("nova's CPU time / the peer's (lower is better)", &bars)
+    plot::ratios("CPU time with relays / the peer's, install build", &bars)
 }
 
 /// Plots a case against its parameter, if it has one.

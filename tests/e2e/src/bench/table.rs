@@ -15,10 +15,12 @@ pub(super) enum Metric {
     P99Ms,
     /// The p99 latency relative to the baseline row in the same round.
     P99Ratio,
-    /// The proxy's CPU time per operation.
+    /// The CPU time per operation of all processes between the apps.
     CpuUs,
-    /// The same, including the other processes on the route.
-    TotalUs,
+    /// The same without the relays, and without a node's other daemons.
+    ProxyUs,
+    ShortPauseMs,
+    LongPauseMs,
     /// Memory per connection while the proxy may still have free heap to reuse.
     InitialKb,
     ConnectionKb,
@@ -77,7 +79,9 @@ impl Metric {
             Self::P99Ms => ("p99 ms", 2),
             Self::P99Ratio => ("p99 ratio", 2),
             Self::CpuUs => ("CPU us", 1),
-            Self::TotalUs => ("total us", 1),
+            Self::ProxyUs => ("proxy us", 1),
+            Self::ShortPauseMs => ("ms after 0.5 s", 2),
+            Self::LongPauseMs => ("ms after 1.5 s", 2),
             Self::InitialKb => ("kB, first half", 1),
             Self::ConnectionKb => ("kB, second half", 1),
             Self::BurstMs => ("burst ms", 0),

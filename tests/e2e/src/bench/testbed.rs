@@ -5,11 +5,12 @@ use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use nova_programs::block_on;
+use nova_proto::link::{GUEST_SOCKET_DIR, HOST_SOCKET_DIR};
 use nova_testkit::SupervisorConfig;
 use nova_testkit::node::svids;
 use nova_testkit::pki::Ca;
@@ -35,17 +36,26 @@ const TOKEN: [u8; 16] = [0xab; 16];
 #[derive(Clone, Default)]
 pub(super) struct Proxy {
     pub(super) pids: Vec<u32>,
-    /// The other processes on the route, such as relays. Their CPU time is reported separately.
+    /// The other processes on the route, such as relays, but not the apps.
     pub(super) other_pids: Vec<u32>,
     pub(super) version: String,
-    pub(super) audit_log: Option<AuditLog>,
-    pub(super) access_log: Option<PathBuf>,
+    pub(super) audit_logs: Vec<AuditLog>,
+    pub(super) access_logs: Vec<PathBuf>,
+}
+
+/// The link between a guest and its supervisor.
+#[derive(Clone, Copy)]
+pub(super) enum Link {
+    /// A direct link. Like vsock, it is one framed socket for each connection.
+    Framed,
+    /// A hybrid vsock socket that preserves half-close.
+    Unframed,
 }
 
 /// One supervisor's files and the processes around it, which are killed on drop.
 pub(super) struct Testbed {
     /// The CA of all workloads.
-    pub(super) ca: Ca,
+    pub(super) ca: Arc<Ca>,
     bins: PathBuf,
     /// A replacement for the supervisor in `bins`.
     supervisor: Option<PathBuf>,
@@ -55,13 +65,24 @@ pub(super) struct Testbed {
 }
 
 impl Proxy {
-    /// Checks that an audit log has `count` full records of `kind`, and empties the logs.
+    /// Returns the processes and logs of both proxies, which must be the same program.
+    pub(super) fn join(&self, other: &Self) -> Self {
+        Self {
+            pids: [self.pids.as_slice(), &other.pids].concat(),
+            other_pids: [self.other_pids.as_slice(), &other.other_pids].concat(),
+            version: self.version.clone(),
+            audit_logs: [self.audit_logs.as_slice(), &other.audit_logs].concat(),
+            access_logs: [self.access_logs.as_slice(), &other.access_logs].concat(),
+        }
+    }
+
+    /// Checks that each audit log has `count` full records of `kind`, and empties the logs.
     pub(super) fn finish_log(&self, kind: Option<&str>, count: usize) -> anyhow::Result<()> {
-        if let (Some(log), Some(kind)) = (&self.audit_log, kind) {
-            log.take(kind, count)?;
+        if let Some(kind) = kind {
+            self.audit_logs.iter().try_for_each(|log| log.take(kind, count))?;
         }
 
-        if let Some(log) = &self.access_log {
+        for log in &self.access_logs {
             fs::File::create(log)?;
         }
 
@@ -72,8 +93,16 @@ impl Proxy {
 impl Testbed {
     /// Creates an empty testbed under `/var/tmp`, so that logs go to disk as on a real node.
     pub(super) fn new(args: &Args) -> anyhow::Result<Self> {
+        Self::with_ca(args, Arc::new(workload_ca("bench CA")))
+    }
+
+    /// Creates an empty testbed in the same trust domain.
+    pub(super) fn second_node(&self, args: &Args) -> anyhow::Result<Self> {
+        Self::with_ca(args, Arc::clone(&self.ca))
+    }
+
+    fn with_ca(args: &Args, ca: Arc<Ca>) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("nova-bench-").tempdir_in("/var/tmp")?;
-        let ca = workload_ca("bench CA");
         fs::create_dir_all(dir.path().join("svids/t"))?;
         fs::write(dir.path().join("svids/bundle.pem"), ca.pem())?;
         write_signing_key(dir.path())?;
@@ -168,7 +197,7 @@ impl Testbed {
         let pid = self.start("supervisor", &[&program, "run", "--config", &config])?;
         let engine = self.wait_for_bundle(1)? + if self.engine.is_none() { " (default)" } else { "" };
         let version = format!("{} with {engine}", stdout(Command::new(&program).arg("--version"))?.trim());
-        Ok(Proxy { pids: vec![pid], version, audit_log: Some(AuditLog::in_dir(self.dir())), ..Proxy::default() })
+        Ok(Proxy { pids: vec![pid], version, audit_logs: vec![AuditLog::in_dir(self.dir())], ..Proxy::default() })
     }
 
     /// Runs one of the supervisor's admin commands and returns its output.
@@ -185,34 +214,61 @@ impl Testbed {
         Ok(dir.join("v.sock"))
     }
 
-    /// Returns the link from a guest to the supervisor.
+    /// Returns the unframed link from a guest to the supervisor.
     pub(super) fn guest_link(&self, pod: &str) -> Transport {
         Transport::Guest { socket: self.dir().join("guests").join(pod).join("v.sock_15001"), token: TOKEN }
     }
 
-    /// Starts an emulated muxer and a relay for `pod`, modelling a link that does not preserve half-close. Returns the
-    /// address of the relay's proxy port and both PIDs.
-    pub(super) fn start_guest(&mut self, pod: &str, app_port: Option<u16>) -> anyhow::Result<(SocketAddr, Vec<u32>)> {
-        let guest = self.dir().join(format!("relay-{pod}"));
+    /// Returns the socket of a guest's direct link to the supervisor.
+    pub(super) fn direct_link(&self, pod: &str) -> Transport {
+        let socket = self.dir().join("guests").join(pod).join(HOST_SOCKET_DIR).join("15001");
+        Transport::Guest { socket, token: TOKEN }
+    }
+
+    /// Starts a relay for `pod`. Returns the address of its proxy port, and its PID.
+    pub(super) fn start_guest(
+        &mut self,
+        pod: &str,
+        link: Link,
+        app_port: Option<u16>,
+    ) -> anyhow::Result<(SocketAddr, u32)> {
         let proxy = free_address("127.0.0.1")?;
-        fs::create_dir_all(&guest)?;
+        let sockets = match link {
+            Link::Framed => json!({"direct": {"dir": self.create_direct_link(pod)?}}),
+            Link::Unframed => json!({"unix": {"dir": self.start_muxer(pod)?}}),
+        };
 
         let config = json!({
-            "link": {"unix": {"dir": guest}}, "boot_token": hex::encode(TOKEN), "host_ports": [15001],
-            "guest_port": 15080, "framed": true, "dependencies": [], "proxy_port": proxy.port(),
+            "link": sockets, "framed": matches!(link, Link::Framed), "boot_token": hex::encode(TOKEN),
+            "host_ports": [15001], "guest_port": 15080, "dependencies": [], "proxy_port": proxy.port(),
             "ingress": Vec::from_iter(app_port.map(|port| json!({"tcp": port}))),
         });
-
-        let file = guest.with_extension("json");
+        let file = self.dir().join(format!("relay-{pod}.json"));
         write_secret(&file, &config.to_string())?;
-        let agent = self.program("nova-agent");
-        let relay = self.program("nova-relay");
-        let socket = path_string(&self.guest_socket(pod)?);
-        let muxer = self.start("mux", &[&agent, "mux", "--socket", &socket, "--guest", &path_string(&guest)])?;
 
         // The relay reads its configuration from stdin, where `nova-init` normally supplies it.
+        let relay = self.program("nova-relay");
         let relay = self.start("relay", &["sh", "-c", "exec \"$0\" < \"$1\"", &relay, &path_string(&file)])?;
-        Ok((proxy, vec![muxer, relay]))
+        Ok((proxy, relay))
+    }
+
+    fn create_direct_link(&self, pod: &str) -> anyhow::Result<PathBuf> {
+        let dir = self.dir().join("guests").join(pod);
+        for side in [HOST_SOCKET_DIR, GUEST_SOCKET_DIR] {
+            fs::create_dir_all(dir.join(side))?;
+        }
+        Ok(dir)
+    }
+
+    /// Starts an emulated vsock muxer, and returns the directory of the guest's side.
+    fn start_muxer(&mut self, pod: &str) -> anyhow::Result<PathBuf> {
+        let guest = self.dir().join(format!("relay-{pod}"));
+        fs::create_dir_all(&guest)?;
+
+        let agent = self.program("nova-agent");
+        let socket = path_string(&self.guest_socket(pod)?);
+        self.start("mux", &[&agent, "mux", "--socket", &socket, "--guest", &path_string(&guest)])?;
+        Ok(guest)
     }
 
     pub(super) fn program(&self, name: &str) -> String {
@@ -237,11 +293,16 @@ fn supervisor_config() -> SupervisorConfig {
     SupervisorConfig::default().set("node.workers", WORKERS).svid_files("svids", TRUST_DOMAIN).allow_loopback()
 }
 
-/// Returns the endpoints file's entry for a guest. Its link is framed unless it preserves `half_close`.
-pub(super) fn endpoint(name: &str, ip: &str, half_close: bool, ports: &[Value]) -> Value {
+/// Returns the endpoints file's entry for a guest.
+pub(super) fn endpoint(name: &str, ip: &str, link: Link, ports: &[Value]) -> Value {
+    let backend = match link {
+        Link::Framed => json!({"direct": {"relay_uid": nix::unistd::geteuid().as_raw()}}),
+        Link::Unframed => json!({"hybrid": {"file": "v.sock", "half_close": true}}),
+    };
+
     json!({
         "workload_id": name, "tenant": "t", "pod_uid": name, "workload_ip": ip, "boot_token": hex::encode(TOKEN),
-        "backend": {"hybrid": {"file": "v.sock", "half_close": half_close}}, "ports": ports,
+        "backend": backend, "ports": ports,
     })
 }
 

@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, LazyLock};
+use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use nova_programs::link::Duplex;
@@ -28,13 +29,20 @@ use super::target::crypto_provider;
 pub(super) const LARGE_BODY_LEN: usize = 1024 * 1024;
 /// Size of the `/huge` response body, in multiples of the `/large` body.
 pub(super) const HUGE_BODY_CHUNKS: usize = 512;
-/// The bearer token that `/v1/locked` requires.
-pub(super) const BEARER_TOKEN: &str = "bench-key-0123456789abcdef";
+/// The bearer token that the paths from `/v1/locked` require.
+pub(super) const BEARER_TOKEN: &str = "bench-key-0123456789abcdefghijklmnopqrstuvw";
 /// Maximum size of a request head, in bytes.
 const MAX_HEAD_LEN: usize = 12 * 1024;
 /// Room for a whole burst of connections, so that no SYN is dropped.
 const BACKLOG: u32 = 4096;
 const BODY: &[u8; 44] = b"{\"order\": 42, \"state\": \"paid\", \"items\": 30}\n";
+/// A part of a language model's streamed response, with the escapes that such text usually has.
+const EVENT: &str = concat!(
+    "event: content_block_delta\n",
+    r#"data: {"type":"content_block_delta","index":0,"delta":{"type":"text_delta","text":" the \"next\" @words\n"}}"#,
+    "\n\n"
+);
+const EVENT_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Number of completed link handshakes, which includes the supervisor's health checks.
 pub(super) static LINK_HANDSHAKES: AtomicU32 = AtomicU32::new(0);
@@ -223,8 +231,11 @@ async fn respond<S: AsyncWrite + Unpin>(stream: &mut S, head: &[u8]) -> anyhow::
             let chunk = format!("{LARGE_BODY_LEN:x}\r\n{}\r\n", "x".repeat(LARGE_BODY_LEN));
             write_endless_body(stream, chunk.as_bytes()).await?;
         }
-        _ if head.starts_with(b"GET /v1/locked ") && !has_bearer_token(head) => {
+        _ if head.starts_with(b"GET /v1/locked") && !has_bearer_token(head) => {
             stream.write_all(&RESPONSES.unauthorized).await?
+        }
+        _ if head.starts_with(b"GET /v1/events ") || head.starts_with(b"GET /v1/locked/events ") => {
+            write_events(stream).await?;
         }
         _ => stream.write_all(&RESPONSES.small).await?,
     }
@@ -238,6 +249,20 @@ async fn write_endless_body<S: AsyncWrite + Unpin>(stream: &mut S, chunks: &[u8]
         stream.write_all(chunks).await?;
         // This thread also serves the calls whose latency is measured.
         tokio::task::yield_now().await;
+    }
+}
+
+/// Responds with an event every [`EVENT_INTERVAL`], until the connection fails.
+async fn write_events<S: AsyncWrite + Unpin>(stream: &mut S) -> anyhow::Result<()> {
+    stream
+        .write_all(b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n")
+        .await?;
+
+    let chunk = format!("{:x}\r\n{EVENT}\r\n", EVENT.len());
+    loop {
+        stream.write_all(chunk.as_bytes()).await?;
+        stream.flush().await?;
+        tokio::time::sleep(EVENT_INTERVAL).await;
     }
 }
 

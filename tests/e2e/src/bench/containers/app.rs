@@ -60,7 +60,7 @@ pub(super) struct JobResult {
 pub(super) struct ClientProcess {
     input: ChildStdin,
     output: BufReader<ChildStdout>,
-    child: KillOnDrop,
+    _child: KillOnDrop,
 }
 
 /// Runs the server until it is killed, or the client until its input ends.
@@ -94,11 +94,7 @@ impl ClientProcess {
 
         let input = child.0.stdin.take().context("the client has no stdin")?;
         let output = child.0.stdout.take().context("the client has no stdout")?;
-        Ok(Self { input, output: BufReader::new(output), child })
-    }
-
-    pub(super) fn pid(&self) -> u32 {
-        self.child.0.id()
+        Ok(Self { input, output: BufReader::new(output), _child: child })
     }
 
     pub(super) fn run(&mut self, job: &Job) -> anyhow::Result<JobResult> {

@@ -40,7 +40,7 @@ pub(super) const SUITE: Suite = Suite {
     ],
 };
 
-const CLIENT_COUNTS: [u32; 2] = [1, 32];
+const CLIENTS: u32 = 32;
 const BURST_CONNECTIONS: usize = 1500;
 /// The budget to spend, in bytes per hour. The default grows with the free space, and so would the time to spend it.
 const AUDIT_BUDGET: u64 = 128 << 20;
@@ -48,33 +48,30 @@ const AUDIT_BUDGET: u64 = 128 << 20;
 const SPENT_LOG_RATE: u64 = 4 * AUDIT_BUDGET / 3600;
 
 fn tcp(args: &Args) -> anyhow::Result<Table> {
-    compare(args, Protocol::Tcp, &CLIENT_COUNTS.map(|clients| Traffic::keep_alive(ORDER, clients)))
+    compare(args, Protocol::Tcp, &Traffic::keep_alive(ORDER, CLIENTS))
 }
 
 fn http(args: &Args) -> anyhow::Result<Table> {
-    compare(args, Protocol::Http, &CLIENT_COUNTS.map(|clients| Traffic::keep_alive(ORDER, clients)))
+    compare(args, Protocol::Http, &Traffic::keep_alive(ORDER, CLIENTS))
 }
 
 fn new_connection(args: &Args) -> anyhow::Result<Table> {
-    compare(args, Protocol::Http, &[Traffic { path: ORDER.to_owned(), clients: 1, reconnects: true }])
+    compare(args, Protocol::Http, &Traffic { path: ORDER.to_owned(), clients: 1, reconnects: true })
 }
 
 fn megabyte(args: &Args) -> anyhow::Result<Table> {
-    compare(args, Protocol::Tcp, &[Traffic::keep_alive("/large", 1)])
+    compare(args, Protocol::Tcp, &Traffic::keep_alive("/large", 1))
 }
 
-fn compare(args: &Args, protocol: Protocol, loads: &[Traffic]) -> anyhow::Result<Table> {
+fn compare(args: &Args, protocol: Protocol, traffic: &Traffic) -> anyhow::Result<Table> {
     let node = LocalNode::new(args, None)?;
     let mut testbed = Testbed::new(args)?;
     let mut haproxies = AppPair::behind_haproxies(&mut testbed, protocol)?;
     let mut nova = AppPair::in_containers(&node, protocol)?;
 
     let mut table = Table::default();
-    for traffic in loads {
-        alternate(args, vec![&mut haproxies, &mut nova], traffic, &mut table)?;
-        table.compare(NOVA, Some(traffic.clients), TWO_HAPROXIES, Metric::TotalUs);
-    }
-
+    alternate(args, vec![&mut haproxies, &mut nova], traffic, &mut table)?;
+    table.compare(NOVA, Some(traffic.clients), TWO_HAPROXIES, Metric::CpuUs);
     Ok(table)
 }
 
@@ -125,7 +122,7 @@ fn audit_budget(args: &Args) -> anyhow::Result<Table> {
     spent.name = OVER_BUDGET;
 
     // This is the only row that need not write full records.
-    spent.proxy.audit_log = None;
+    spent.proxy.audit_logs.clear();
     let log = spent_node.audit_log();
     spend_budget(&mut spent, &log)?;
 

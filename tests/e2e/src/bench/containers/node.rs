@@ -18,6 +18,8 @@ use crate::lab::usage::process_trees;
 
 /// The port of every server.
 pub(super) const PORT: u16 = 7000;
+/// The program of the client and the servers.
+const APP: &str = "nova-scenario";
 /// `nova` and the programs that it expects in its own directory.
 const PROGRAMS: [&str; 8] = [
     "nova",
@@ -85,23 +87,23 @@ impl LocalNode {
         AuditLog::in_dir(&self.testbed.dir().join("home/node/shared"))
     }
 
-    /// Returns the supervisor, along with all other processes of the node and its containers.
+    /// Returns the supervisor, along with all other processes of the node and its containers but the apps.
     pub(super) fn proxy(&self) -> anyhow::Result<Proxy> {
         let bin = path_string(&self.testbed.dir().join("bin"));
         let pids = process_trees(&format!("{bin}/nova-supervisor"))?;
         ensure!(!pids.is_empty(), "the node's supervisor is not running");
 
         let mut other_pids = process_trees(&bin)?;
-        other_pids.retain(|pid| !pids.contains(pid));
+        other_pids.retain(|pid| !pids.contains(pid) && !is_app(*pid));
 
         let version = stdout(self.nova().arg("--version"))?.trim().to_owned();
-        Ok(Proxy { pids, other_pids, version, audit_log: Some(self.audit_log()), access_log: None })
+        Ok(Proxy { pids, other_pids, version, audit_logs: vec![self.audit_log()], access_logs: Vec::new() })
     }
 
     fn run_command(&self, name: &str, options: &[String]) -> Command {
         let mut command = self.nova();
         command.args(["run", "--isolation=container", "--name", name]).args(options);
-        command.args([&self.image, "nova-scenario"]);
+        command.args([&self.image, APP]);
         command
     }
 
@@ -123,4 +125,8 @@ impl Drop for LocalNode {
             eprintln!("failed to stop the node: {error}");
         }
     }
+}
+
+fn is_app(pid: u32) -> bool {
+    fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.trim_end() == APP)
 }

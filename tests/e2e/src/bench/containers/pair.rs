@@ -7,7 +7,7 @@ use anyhow::{Context, bail};
 
 use super::app::{ClientProcess, Job, JobResult, Traffic};
 use super::node::{LocalNode, PORT};
-use crate::bench::case::{HAPROXY, NOVA, TWO_HAPROXIES};
+use crate::bench::case::{NOVA, TWO_HAPROXIES};
 use crate::bench::load::WARM_UP;
 use crate::bench::peers::{CALLEE, Protocol, TlsFiles, haproxy};
 use crate::bench::table::Metric;
@@ -46,21 +46,20 @@ impl AppPair {
     pub(super) fn behind_haproxies(testbed: &mut Testbed, protocol: Protocol) -> anyhow::Result<Self> {
         let program = path_string(&std::env::current_exe()?);
         let app = free_address("127.0.0.1")?.to_string();
-        let server = testbed.start("server", &[&program, "bench-app", "server", &app])?;
+        testbed.start("server", &[&program, "bench-app", "server", &app])?;
 
         let files = TlsFiles::issue(testbed, CALLEE)?;
-        let routes = haproxy::start(testbed, &files, &app)?;
-        let callee = routes.iter().find(|route| route.name == HAPROXY && route.protocol == protocol);
-        let callee = callee.context("HAProxy has no listener for the protocol")?;
-        let caller = haproxy::start_caller(testbed, callee)?;
+        let mut routes = haproxy::start(testbed, &files, &app)?;
+        routes.retain(|route| route.protocol == protocol);
+
+        let client_files = TlsFiles::issue(testbed, "x")?;
+        let caller =
+            haproxy::start_caller(testbed, &client_files, &routes)?.pop().context("HAProxy has no listener")?;
+        let proxy = caller.proxy.join(&routes[0].proxy);
 
         let authority = caller.addr.to_string();
         let mut client = ClientProcess::start(&mut Command::new(program))?;
         wait_for_server(&mut client, &authority)?;
-
-        let mut proxy = caller.proxy;
-        proxy.pids.extend(&callee.proxy.pids);
-        proxy.other_pids = vec![server, client.pid()];
 
         let mut pair = Self { name: TWO_HAPROXIES, proxy, client, authority, protocol };
         pair.check_enforcement()?;
@@ -87,8 +86,8 @@ impl AppPair {
         let requests = result.requests as f64;
         Ok([
             (Metric::PerSecond, requests / result.elapsed.as_secs_f64()),
-            (Metric::CpuUs, proxy * 1e6 / requests),
-            (Metric::TotalUs, (proxy + others) * 1e6 / requests),
+            (Metric::CpuUs, (proxy + others) * 1e6 / requests),
+            (Metric::ProxyUs, proxy * 1e6 / requests),
         ])
     }
 

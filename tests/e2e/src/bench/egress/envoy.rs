@@ -12,7 +12,6 @@ use crate::bench::upstream::BEARER_TOKEN;
 
 /// Socket names in the testbed directory.
 pub(super) const PLAIN_SOCKET: &str = "envoy-open.sock";
-pub(super) const TLS_SOCKET: &str = "envoy-tls.sock";
 pub(super) const CREDENTIAL_SOCKET: &str = "envoy-key.sock";
 pub(super) const INTERCEPT_SOCKET: &str = "envoy-look.sock";
 
@@ -28,7 +27,6 @@ pub(super) fn start(testbed: &mut Testbed, envoy: &Path, hosts: &Hosts, dns: Soc
 fn config(dir: &Path, hosts: &Hosts, dns: SocketAddr) -> Value {
     let pipe = |name: &str| json!({"pipe": {"path": dir.join(name)}});
     let plain_rules = [allow_get(&hosts.plain_host(), ORDERS_PATH), allow_connect(&hosts.raw_host())];
-    let tls_rules = [allow_get(&hosts.tls_host(), ORDERS_PATH)];
 
     let credential_rules = [allow_get(&hosts.credential_host(), LOCKED_PATH)];
     let intercept_rules = [allow_get(&hosts.intercept_host(), ORDERS_PATH)];
@@ -36,7 +34,6 @@ fn config(dir: &Path, hosts: &Hosts, dns: SocketAddr) -> Value {
         "static_resources": {
             "listeners": [
                 listener("open", &pipe(PLAIN_SOCKET), &hcm(&plain_rules, "plain", None), None, dns),
-                listener("tls", &pipe(TLS_SOCKET), &hcm(&tls_rules, "tls", None), None, dns),
                 listener("key", &pipe(CREDENTIAL_SOCKET), &hcm(&credential_rules, "tls", Some(BEARER_TOKEN)), None, dns),
                 listener("look", &pipe(INTERCEPT_SOCKET), &hcm(&intercept_rules, "tls", None), Some(downstream_tls(dir)), dns),
             ],

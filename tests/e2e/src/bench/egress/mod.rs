@@ -1,15 +1,15 @@
 //! Egress benchmark: compares the supervisor with Envoy as a forward proxy.
 //!
 //! ```text
-//! clients --+-- Envoy ------------- Unix socket ---------+
-//!           +-- nova-supervisor --- guest link ----------+-- upstream, plain or TLS
-//!           +-- nova-relay, muxer, nova-supervisor ------+
+//! clients --+-- Envoy ---------------------------------------+
+//!           +-- nova-relay, framed link, nova-supervisor ----+-- upstream, plain or TLS
 //! ```
 
 mod envoy;
 
 use std::fs;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use nova_programs::block_on;
 use nova_proto::hello::HelloKind;
@@ -19,42 +19,45 @@ use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 
 use super::Args;
-use super::case::{Case, Denial, ENVOY, NOVA, NOVA_RELAYED, Pattern, Row, Suite};
+use super::case::{Case, Denial, ENVOY, NOVA, Pattern, Row, Suite};
 use super::measure::{idle_memory, under_load};
-use super::table::Table;
+use super::table::{Metric, Table};
 use super::target::{ORDER, Target, Transport, client_config, request_head};
-use super::testbed::{Proxy, Testbed, endpoint, free_address, path_string};
+use super::testbed::{Link, Proxy, Testbed, endpoint, free_address, path_string};
 use super::upstream::{BEARER_TOKEN, Upstream};
 use crate::lab::files::write_secret;
+
+pub(super) const WITH_CREDENTIAL: &str = "credential";
+pub(super) const WITHOUT_CREDENTIAL: &str = "no credential";
 
 pub(super) const SUITE: Suite = Suite {
     name: "egress",
     description: include_str!("description.md"),
     cases: &[
         Case { id: "plain", title: "Proxy requests, plaintext upstream", run: plain },
-        Case { id: "tls", title: "Proxy requests, TLS upstream", run: tls },
         Case { id: "credential", title: "Credential injection, TLS upstream", run: credential },
         Case { id: "intercepted", title: "TLS interception, TLS upstream", run: intercepted },
+        Case { id: "events", title: "Streamed events, with and without a credential", run: events },
         Case { id: "new-tunnel", title: "New tunnel per request", run: new_tunnel },
         Case { id: "download", title: "Bulk download in one tunnel", run: download },
         Case { id: "upload", title: "Bulk upload in one tunnel", run: upload },
         Case {
             id: "idle-proxy",
             title: "Memory per idle proxy connection",
-            run: |args| idle_memory(args, IDLE_COUNT, Egress::start, |egress| without_relay(egress.plain_requests())),
+            run: |args| idle_memory(args, IDLE_COUNT, Egress::start, |egress| egress.plain_requests().into()),
         },
         Case {
             id: "idle-tunnel",
             title: "Memory per idle tunnel",
-            run: |args| {
-                idle_memory(args, IDLE_COUNT, Egress::start, |egress| without_relay(egress.tunnels("GET", ORDER)))
-            },
+            run: |args| idle_memory(args, IDLE_COUNT, Egress::start, |egress| egress.tunnels("GET", ORDER).into()),
         },
     ],
 };
 
 /// Connections per step of the memory measurement. From 660, the supervisor closes a guest's idle HTTP connections.
 const IDLE_COUNT: usize = 300;
+const EVENT_STREAMS: usize = 16;
+const CALLER: &str = "x";
 const ORDERS_PATH: &str = "/v1/orders/";
 const LOCKED_PATH: &str = "/v1/locked";
 
@@ -71,10 +74,6 @@ impl Hosts {
 
     fn raw_host(&self) -> String {
         format!("raw.bench.test:{}", self.plain_port)
-    }
-
-    fn tls_host(&self) -> String {
-        format!("tls.bench.test:{}", self.tls_port)
     }
 
     fn credential_host(&self) -> String {
@@ -94,7 +93,6 @@ struct Egress {
     web_ca: Ca,
     envoy: Proxy,
     nova: Proxy,
-    nova_relayed: Proxy,
     relay: SocketAddr,
 }
 
@@ -103,22 +101,17 @@ fn plain(args: &Args) -> anyhow::Result<Table> {
     under_load(args, egress.plain_requests())
 }
 
-fn tls(args: &Args) -> anyhow::Result<Table> {
-    let egress = Egress::start(args)?;
-    under_load(args, without_relay(egress.requests(envoy::TLS_SOCKET, &egress.hosts.tls_host(), ORDER)))
-}
-
 fn credential(args: &Args) -> anyhow::Result<Table> {
     let egress = Egress::start(args)?;
     let rows = egress.requests(envoy::CREDENTIAL_SOCKET, &egress.hosts.credential_host(), LOCKED_PATH);
-    under_load(args, without_relay(rows))
+    under_load(args, rows)
 }
 
 /// Measures TLS interception. Envoy terminates TLS without a tunnel, which does not affect its cost per request.
 fn intercepted(args: &Args) -> anyhow::Result<Table> {
     let egress = Egress::start(args)?;
     let host = egress.hosts.intercept_host();
-    let pod_ca = fetch_pod_ca(&egress.testbed.guest_link("x"))?;
+    let pod_ca = fetch_pod_ca(&egress.testbed.direct_link(CALLER))?;
     let web_ca = egress.web_ca.pem();
 
     let row = |(name, proxy, transport), tunnel, ca: &str| {
@@ -129,8 +122,32 @@ fn intercepted(args: &Args) -> anyhow::Result<Table> {
         anyhow::Ok(Row::new(name, ENVOY, proxy, target, denied.into()))
     };
 
-    let [envoy, nova, _] = egress.routes(envoy::INTERCEPT_SOCKET);
+    let [envoy, nova] = egress.routes(envoy::INTERCEPT_SOCKET);
     under_load(args, [row(envoy, None, &web_ca)?, row(nova, Some(host.clone()), &pod_ca)?])
+}
+
+/// Measures the scan of a streamed response for an echo of the credential. Both rows are intercepted.
+fn events(args: &Args) -> anyhow::Result<Table> {
+    let egress = Egress::start(args)?;
+    let config = client_config(&fetch_pod_ca(&egress.testbed.direct_link(CALLER))?, None)?;
+
+    let row = |name, server_name: &'static str, path: &str| {
+        let host = format!("{server_name}:{}", egress.hosts.tls_port);
+        let request = request_head(&format!("GET {path}"), &host).into();
+        let tls = Some((server_name, Arc::clone(&config)));
+        let target = Target { transport: Transport::Tcp(egress.relay), tunnel: Some(host), tls, request };
+
+        let row = Row::new(name, WITHOUT_CREDENTIAL, &egress.nova, target, Vec::new());
+        Row { pattern: Pattern::Events, connections: EVENT_STREAMS, audit_kind: None, ..row }
+    };
+
+    let plain = row(WITHOUT_CREDENTIAL, "look.bench.test", "/v1/events");
+    let mut table = under_load(args, [plain, row(WITH_CREDENTIAL, "model.bench.test", "/v1/locked/events")])?;
+
+    // The server's interval determines these.
+    table.remove_column(Metric::P50Ms);
+    table.remove_column(Metric::P99Ms);
+    Ok(table)
 }
 
 fn new_tunnel(args: &Args) -> anyhow::Result<Table> {
@@ -156,10 +173,6 @@ fn upload(args: &Args) -> anyhow::Result<Table> {
     under_load(args, rows)
 }
 
-fn without_relay([envoy, nova, _]: [Row; 3]) -> Vec<Row> {
-    vec![envoy, nova]
-}
-
 impl Egress {
     /// Starts the upstream and the proxies.
     fn start(args: &Args) -> anyhow::Result<Self> {
@@ -177,14 +190,18 @@ impl Egress {
         upstream.serve()?;
         let dns = start_dns(&mut testbed)?;
         let envoy = envoy::start(&mut testbed, &args.envoy, &hosts, dns)?;
-        testbed.write_endpoints(&[caller("x", "127.0.1.11", true), caller("y", "127.0.1.12", false)])?;
+
+        let mut caller = endpoint(CALLER, "127.0.1.11", Link::Framed, &[]);
+        caller["credentials"] = json!(["key"]);
+        testbed.write_endpoints(&[caller])?;
+        let (relay, relay_pid) = testbed.start_guest(CALLER, Link::Framed, None)?;
+
         testbed.build_bundle(1, &rules(&hosts))?;
         let nova = testbed
             .start_nova(&format!("[resolver]\nservers = [\"{dns}\"]\n[credentials]\ndir = \"credentials\"\n"))?;
 
-        let (relay, other_pids) = testbed.start_guest("y", None)?;
-        let nova_relayed = Proxy { other_pids, ..nova.clone() };
-        let mut egress = Self { testbed, hosts, web_ca, envoy, nova, nova_relayed, relay };
+        let nova = Proxy { other_pids: vec![relay_pid], ..nova };
+        let mut egress = Self { testbed, hosts, web_ca, envoy, nova, relay };
         for row in egress.plain_requests() {
             egress.testbed.wait_for_response(&row.target)?;
         }
@@ -192,20 +209,19 @@ impl Egress {
         Ok(egress)
     }
 
-    fn routes(&self, envoy_socket: &str) -> [(&'static str, &Proxy, Transport); 3] {
+    fn routes(&self, envoy_socket: &str) -> [(&'static str, &Proxy, Transport); 2] {
         [
             (ENVOY, &self.envoy, Transport::Unix(self.testbed.dir().join(envoy_socket))),
-            (NOVA, &self.nova, self.testbed.guest_link("x")),
-            (NOVA_RELAYED, &self.nova_relayed, Transport::Tcp(self.relay)),
+            (NOVA, &self.nova, Transport::Tcp(self.relay)),
         ]
     }
 
-    fn plain_requests(&self) -> [Row; 3] {
+    fn plain_requests(&self) -> [Row; 2] {
         self.requests(envoy::PLAIN_SOCKET, &self.hosts.plain_host(), ORDER)
     }
 
     /// Returns rows that send absolute-form requests.
-    fn requests(&self, envoy_socket: &str, host: &str, path: &str) -> [Row; 3] {
+    fn requests(&self, envoy_socket: &str, host: &str, path: &str) -> [Row; 2] {
         let other_host = format!("other.{}", host.split_once('.').unwrap_or_default().1);
         self.routes(envoy_socket).map(|(name, proxy, transport)| {
             let send = |method: &str, host: &str, path: &str| {
@@ -218,7 +234,7 @@ impl Egress {
     }
 
     /// Returns rows that send requests inside an opaque tunnel.
-    fn tunnels(&self, method: &str, path: &str) -> [Row; 3] {
+    fn tunnels(&self, method: &str, path: &str) -> [Row; 2] {
         let request = request_head(&format!("{method} {path}"), &self.hosts.raw_host());
         self.routes(envoy::PLAIN_SOCKET).map(|(name, proxy, transport)| {
             let to = |authority| Target { tunnel: Some(authority), ..Target::new(transport.clone(), &request) };
@@ -232,7 +248,7 @@ fn start_dns(testbed: &mut Testbed) -> anyhow::Result<SocketAddr> {
     let addr = free_address("127.0.0.1")?;
     let program = path_string(&workspace_binary("nova-lab"));
     let listen = addr.to_string();
-    let records = ["plain", "raw", "tls", "key", "look"].map(|name| format!("{name}.bench.test=127.0.0.1"));
+    let records = ["plain", "raw", "key", "look", "model"].map(|name| format!("{name}.bench.test=127.0.0.1"));
     let mut argv = vec![program.as_str(), "dns", "--listen", &listen];
     argv.extend(records.iter().flat_map(|record| ["--record", record.as_str()]));
     testbed.start("dns", &argv)?;
@@ -252,27 +268,20 @@ fn fetch_pod_ca(transport: &Transport) -> anyhow::Result<String> {
     })
 }
 
-fn caller(name: &str, ip: &str, half_close: bool) -> Value {
-    let mut caller = endpoint(name, ip, half_close, &[]);
-    caller["labels"] = json!({"bench": "caller"});
-    caller["credentials"] = json!(["key"]);
-    caller
-}
-
 fn rules(hosts: &Hosts) -> Value {
     let plain = |name| json!({"external": format!("{name}.bench.test"), "port": hosts.plain_port});
     let tls = |name| json!({"external": format!("{name}.bench.test"), "port": hosts.tls_port, "ca": "web-ca"});
 
-    let from = json!({"labels": {"bench": "caller"}});
+    let from = json!({"workload": CALLER});
     let http = json!({"methods": ["GET"], "paths": ["/v1/**"]});
     json!({
         "external_cas": [{"name": "web-ca", "pem_file": "web-ca.pem"}],
-        "credentials": [{"name": "key", "form": "bearer", "hosts": ["key.bench.test"], "owner": "bench"}],
+        "credentials": [{"name": "key", "form": "bearer", "hosts": ["key.bench.test", "model.bench.test"], "owner": "bench"}],
         "rules": [
             {"id": "plain", "tenant": "t", "from": from, "to": plain("plain"), "http": http, "tls": "none"},
-            {"id": "tls", "tenant": "t", "from": from, "to": tls("tls"), "http": http},
             {"id": "key", "tenant": "t", "from": from, "to": tls("key"), "http": http, "credential": "key"},
             {"id": "look", "tenant": "t", "from": from, "to": tls("look"), "http": http, "tls": "intercept"},
+            {"id": "model", "tenant": "t", "from": from, "to": tls("model"), "http": http, "tls": "intercept", "credential": "key"},
             {"id": "raw", "tenant": "t", "from": from, "to": plain("raw")},
         ],
     })

@@ -1,65 +1,66 @@
 //! Ingress benchmark: compares the supervisor with other mTLS terminators.
 //!
 //! ```text
-//! clients (TLS 1.3, client certificates) --+-- a peer ------------ Unix socket ---------+
-//!                                          +-- nova-supervisor --- Unix socket ---------+-- upstream
-//!                                          +-- nova-supervisor --- guest link ----------+
-//!                                          +-- nova-supervisor --- muxer, nova-relay ---+
+//! clients (TLS 1.3, client certificates) --+-- a peer ------------ Unix socket ----------------+
+//!                                          +-- nova-supervisor --- framed link, nova-relay ----+-- upstream
+//!                                          +-- nova-supervisor --- unframed link --------------+
 //! ```
 
 use std::fs;
 use std::sync::Arc;
 
 use anyhow::Context;
+use nova_testkit::tokens::{ISSUER, IssuerKey, now, sign};
 use rustls::ClientConfig;
 use serde_json::{Value, json};
 
 use super::Args;
-use super::case::{
-    Case, Denial, ENVOY, GHOSTUNNEL, HAPROXY, HAPROXY_BARE, NGINX, NOVA, NOVA_RELAYED, Pattern, Row, Suite,
-};
+use super::case::{Case, Denial, ENVOY, GHOSTUNNEL, HAPROXY, NGINX, NOVA, NOVA_NO_RELAY, Pattern, Row, Suite};
 use super::measure::{idle_memory, under_load};
 use super::peers::{CALLEE, Protocol, Route, TlsFiles, envoy, ghostunnel, haproxy, nginx};
 use super::table::Table;
 use super::target::{ORDER, Target, Transport, UNCACHED_ORDER, UNIQUE_ORDER, client_config, request_head};
-use super::testbed::{Proxy, Testbed, endpoint, free_address, mtls_port, path_string, spiffe_id, workload_ca};
+use super::testbed::{Link, Proxy, Testbed, endpoint, free_address, mtls_port, path_string, spiffe_id, workload_ca};
 use super::upstream::Upstream;
 
 pub(super) const REPEATED: &str = "repeated";
 pub(super) const NEW_ID: &str = "new ID";
 pub(super) const UNCACHED: &str = "uncached";
+pub(super) const CERTIFICATE: &str = "certificate";
+pub(super) const TOKEN: &str = "token";
 
 pub(super) const SUITE: Suite = Suite {
     name: "ingress",
     description: include_str!("description.md"),
     cases: &[
         Case { id: "keep-alive", title: "Keep-alive requests", run: keep_alive },
-        Case { id: "headers", title: "Requests with 15 headers", run: headers },
         Case { id: "tcp", title: "Round trips on a TCP port", run: tcp },
         Case { id: "grpc", title: "Unary gRPC calls", run: grpc },
         Case { id: "new-connection", title: "New connection per request", run: new_connection },
-        Case { id: "megabyte", title: "1 MiB responses", run: megabyte },
+        Case { id: "token", title: "A bearer token in place of a certificate", run: token },
         Case { id: "unique-path", title: "A different path in every request", run: unique_path },
-        Case { id: "app-to-app", title: "From app to app on framed links", run: app_to_app },
         Case {
             id: "idle-mtls",
             title: "Memory per idle mTLS connection",
-            run: |args| idle_memory(args, 1000, Ingress::start, |ingress| ingress.get(&[HAPROXY, NOVA], ORDER)),
+            run: |args| {
+                idle_memory(args, 1000, Ingress::start, |ingress| ingress.get(&[HAPROXY, NOVA_NO_RELAY], ORDER))
+            },
         },
     ],
 };
 
 pub(super) const NOVA_HOST_APP: &str = "nova, host app";
-const HTTP_PROXIES: [&str; 4] = [HAPROXY, NGINX, ENVOY, NOVA];
-/// Headers besides the three of every request.
-const EXTRA_HEADERS: usize = 12;
+const HTTP_PROXIES: [&str; 5] = [HAPROXY, NGINX, ENVOY, NOVA, NOVA_NO_RELAY];
 /// The benchmark runs without the CSI driver, so the socket directory is on an ordinary file system.
 const CONFIG: &str = r#"
 [sockets]
 root = "sockets"
 any_file_system = true
-[resolver]
-hosts = { "service-b.t.nova" = "127.0.1.31" }
+[[tokens]]
+issuer = "https://issuer.test"
+audiences = ["orders"]
+jwks = "jwks.json"
+algorithms = ["ES256"]
 "#;
 
 /// The running proxies and the routes through them.
@@ -68,24 +69,12 @@ pub(super) struct Ingress {
     /// An allowed client, one without a rule, and one that has the allowed identity from another CA.
     clients: [Arc<ClientConfig>; 3],
     routes: Vec<Route>,
+    issuer_key: IssuerKey,
 }
 
 fn keep_alive(args: &Args) -> anyhow::Result<Table> {
     let ingress = Ingress::start(args)?;
-    under_load(args, ingress.get(&[HAPROXY_BARE, HAPROXY, NGINX, ENVOY, NOVA, NOVA_HOST_APP, NOVA_RELAYED], ORDER))
-}
-
-fn headers(args: &Args) -> anyhow::Result<Table> {
-    let ingress = Ingress::start(args)?;
-
-    let mut rows = ingress.get(&HTTP_PROXIES, ORDER);
-    for row in &mut rows {
-        for number in 0..EXTRA_HEADERS {
-            row.target = row.target.with_header(&format!("X-Client-Field-{number}: value-{number}-0123456789"));
-        }
-    }
-
-    under_load(args, rows)
+    under_load(args, ingress.get(&HTTP_PROXIES, ORDER))
 }
 
 fn tcp(args: &Args) -> anyhow::Result<Table> {
@@ -105,45 +94,40 @@ fn grpc(args: &Args) -> anyhow::Result<Table> {
         Arc::make_mut(client).alpn_protocols = vec![b"h2".to_vec()];
     }
 
-    let [allowed, denied] = ["Get", "Delete"].map(|method| format!("https://{CALLEE}/shop.v1.Orders/{method}"));
-    let rows = ingress.routes(Protocol::Grpc, &HTTP_PROXIES).map(|route| ingress.row(route, &allowed, Some(&denied)));
+    let rows = ingress.routes(Protocol::Grpc, &HTTP_PROXIES).map(|route| {
+        let [allowed, denied] =
+            ["Get", "Delete"].map(|method| format!("https://{}/shop.v1.Orders/{method}", route.callee));
+        ingress.row(route, &allowed, Some(&denied))
+    });
     under_load(args, rows.map(|row| Row { pattern: Pattern::Grpc, connections: 16, ..row }))
 }
 
 fn new_connection(args: &Args) -> anyhow::Result<Table> {
     let ingress = Ingress::start(args)?;
-    let rows = ingress.get(&[HAPROXY_BARE, NGINX, ENVOY, NOVA], ORDER).into_iter().map(|row| {
+    let rows = ingress.get(&[HAPROXY, NGINX, ENVOY, NOVA], ORDER).into_iter().map(|row| {
         let target = row.target.with_header("connection: close");
-        Row { target, baseline: HAPROXY_BARE, pattern: Pattern::ConnectionPerRequest, ..row }
+        Row { target, pattern: Pattern::ConnectionPerRequest, ..row }
     });
     under_load(args, rows)
 }
 
-fn megabyte(args: &Args) -> anyhow::Result<Table> {
+fn token(args: &Args) -> anyhow::Result<Table> {
     let ingress = Ingress::start(args)?;
-    let rows = ingress.get(&[HAPROXY, NOVA], "/large");
-    under_load(args, rows.into_iter().map(|row| Row { connections: 16, ..row }))
+    let with_certificate = ingress.path_rows(&[(CERTIFICATE, ORDER)]).pop().context("no route for a certificate")?;
+    let with_token = ingress.get(&[TOKEN], ORDER).pop().context("no route for a token")?;
+
+    let tls = Some((CALLEE, client_config(&ingress.testbed.ca.pem(), None)?));
+    let anonymous = Target { tls, ..with_token.target.clone() };
+    let authorize = |scope| anonymous.with_header(&format!("authorization: Bearer {}", ingress.issue_token(scope)));
+
+    let denied = vec![(authorize("openid profile"), Denial::ForbiddenOrClosed)];
+    let with_token = Row { target: authorize("openid profile orders.read"), denied, ..with_token };
+    under_load(args, [with_certificate, with_token].map(|row| Row { baseline: CERTIFICATE, ..row }))
 }
 
 fn unique_path(args: &Args) -> anyhow::Result<Table> {
     let ingress = Ingress::start(args)?;
-    let mut rows = ingress.path_rows(&[(REPEATED, ORDER), (NEW_ID, UNIQUE_ORDER), (UNCACHED, UNCACHED_ORDER)]);
-    rows.extend(ingress.get(&[HAPROXY], UNIQUE_ORDER));
-    under_load(args, rows.into_iter().map(|row| Row { baseline: REPEATED, ..row }))
-}
-
-fn app_to_app(args: &Args) -> anyhow::Result<Table> {
-    let mut ingress = Ingress::start(args)?;
-    let route = ingress.routes.into_iter().find(|route| route.name == NOVA_RELAYED);
-    let Route { mut proxy, addr, callee, .. } = route.context("no route has a relay")?;
-
-    let (relay, other_pids) = ingress.testbed.start_guest("x", None)?;
-    proxy.other_pids.extend(other_pids);
-    let host = format!("{callee}:{}", addr.port());
-    let get = |path| Target::new(Transport::Tcp(relay), &request_head(&format!("GET http://{host}{path}"), &host));
-    let denied = vec![(get("/v2/orders/42"), Denial::ForbiddenOrClosed)];
-    ingress.testbed.wait_for_response(&get(ORDER))?;
-    under_load(args, [Row { audit_records: 2, ..Row::new(NOVA_RELAYED, HAPROXY, &proxy, get(ORDER), denied) }])
+    under_load(args, ingress.path_rows(&[(REPEATED, ORDER), (NEW_ID, UNIQUE_ORDER), (UNCACHED, UNCACHED_ORDER)]))
 }
 
 impl Ingress {
@@ -163,17 +147,20 @@ impl Ingress {
         let app_port = upstream.listen_tcp(None)?.port();
         upstream.serve()?;
 
+        let issuer_key = IssuerKey::ec("bench");
+        fs::write(testbed.dir().join("jwks.json"), json!({"keys": [issuer_key.jwk()]}).to_string())?;
+
         let mut routes = start_peers(&mut testbed, args, &path_string(&socket))?;
         routes.extend(start_nova(&mut testbed, app_port, rule_count)?);
 
-        let ca = &testbed.ca;
+        let ca = testbed.ca.as_ref();
         let untrusted = workload_ca("untrusted CA");
         let [x, y, forged] = [(ca, "x"), (ca, "y"), (&untrusted, "x")].map(|(issuer, name)| {
             let identity = issuer.issue_pem_named(name, Some(&spiffe_id(name)), None);
             client_config(&ca.pem(), Some(&identity.combined()))
         });
 
-        Ok(Self { testbed, clients: [x?, y?, forged?], routes })
+        Ok(Self { testbed, clients: [x?, y?, forged?], routes, issuer_key })
     }
 
     /// Returns rows that request `path` on the HTTP routes with these names.
@@ -181,19 +168,31 @@ impl Ingress {
         let mut rows = Vec::new();
         for route in self.routes(Protocol::Http, names) {
             let allowed = request_head(&format!("GET {path}"), route.callee);
-            let denied = if route.name == HAPROXY_BARE { "DELETE /" } else { "GET /v2/orders/42" };
-            rows.push(self.row(route, &allowed, Some(&request_head(denied, route.callee))));
+            rows.push(self.row(route, &allowed, Some(&request_head("GET /v2/orders/42", route.callee))));
         }
         rows
     }
 
-    /// Returns a row through the supervisor for each name and path.
+    /// Returns a row through the supervisor alone for each name and path.
     pub(super) fn path_rows(&self, paths: &[(&'static str, &str)]) -> Vec<Row> {
         let mut rows = Vec::new();
         for &(name, path) in paths {
-            rows.extend(self.get(&[NOVA], path).into_iter().map(|row| Row { name, baseline: REPEATED, ..row }));
+            rows.extend(self.get(&[NOVA_NO_RELAY], path).into_iter().map(|row| Row {
+                name,
+                baseline: REPEATED,
+                ..row
+            }));
         }
         rows
+    }
+
+    /// Returns an access token with the usual claims of RFC 9068.
+    fn issue_token(&self, scope: &str) -> String {
+        let claims = json!({
+            "iss": ISSUER, "sub": "5ba552d6-7c1e-4f0b-9d3a-2e8f41c6b790", "aud": "orders", "client_id": "shop-web",
+            "iat": now(), "exp": now() + 3600, "jti": "dbe39bf3a3ba4238a513f51d6e1691c4", "scope": scope,
+        });
+        sign(&self.issuer_key.header(), &claims, &self.issuer_key)
     }
 
     fn routes(&self, protocol: Protocol, names: &[&str]) -> impl Iterator<Item = &Route> {
@@ -216,7 +215,7 @@ fn start_peers(testbed: &mut Testbed, args: &Args, socket: &str) -> anyhow::Resu
 
     let mut routes = haproxy::start(testbed, &files, &format!("unix@{socket}"))?;
     routes.extend(nginx::start(testbed, &files, socket)?);
-    routes.extend(envoy::start(testbed, &args.envoy, &files, socket)?);
+    routes.extend(envoy::start(testbed, &args.envoy, &files, &json!({"pipe": {"path": socket}}))?);
     if let Some(program) = &args.ghostunnel {
         routes.push(ghostunnel::start(testbed, program, &files, socket)?);
     }
@@ -227,16 +226,24 @@ fn start_peers(testbed: &mut Testbed, args: &Args, socket: &str) -> anyhow::Resu
 fn start_nova(testbed: &mut Testbed, app: u16, rule_count: u32) -> anyhow::Result<Vec<Route>> {
     let http = free_address("127.0.1.21")?;
     let grpc = free_address("127.0.1.21")?;
-    let tcp = free_address("127.0.1.21")?;
-    let relayed = free_address("127.0.1.31")?;
+    let edge = free_address("127.0.1.21")?;
+    let relayed_http = free_address("127.0.1.31")?;
+    let relayed_grpc = free_address("127.0.1.31")?;
+    let relayed_tcp = free_address("127.0.1.31")?;
     let on_node = free_address("127.0.1.41")?;
 
-    let ports = [mtls_port("http", http, app), mtls_port("grpc", grpc, app), mtls_port("tcp", tcp, app)];
+    let edge_port = json!({"name": "edge", "port": edge.port(), "target_port": app, "mode": "tls", "protocol": "http"});
+    let ports = [mtls_port("http", http, app), mtls_port("grpc", grpc, app), edge_port];
+    let relayed_ports = [
+        mtls_port("http", relayed_http, app),
+        mtls_port("grpc", relayed_grpc, app),
+        mtls_port("tcp", relayed_tcp, app),
+    ];
     testbed.write_endpoints(&[
-        endpoint("x", "127.0.1.11", false, &[]),
-        endpoint("y", "127.0.1.12", false, &[]),
-        endpoint("service-a", "127.0.1.21", true, &ports),
-        endpoint("service-b", "127.0.1.31", false, &[mtls_port("http", relayed, app)]),
+        endpoint("x", "127.0.1.11", Link::Unframed, &[]),
+        endpoint("y", "127.0.1.12", Link::Unframed, &[]),
+        endpoint("service-a", "127.0.1.21", Link::Unframed, &ports),
+        endpoint("service-b", "127.0.1.31", Link::Framed, &relayed_ports),
         json!({
             "workload_id": "service-c", "tenant": "t", "pod_uid": "service-c", "workload_ip": on_node.ip(),
             "backend": {"uds": {"file": "app.sock"}},
@@ -244,17 +251,21 @@ fn start_nova(testbed: &mut Testbed, app: u16, rule_count: u32) -> anyhow::Resul
         }),
     ])?;
 
-    let (_, other_pids) = testbed.start_guest("service-b", Some(app))?;
+    let (_, relay) = testbed.start_guest("service-b", Link::Framed, Some(app))?;
     testbed.build_bundle(1, &rules(rule_count))?;
     let nova = testbed.start_nova(CONFIG)?;
-    let nova_relayed = Proxy { other_pids, ..nova.clone() };
 
+    let with_relay = Proxy { other_pids: vec![relay], ..nova.clone() };
+    let relayed =
+        |protocol, addr| Route { callee: "service-b.t.nova", ..Route::new(NOVA, protocol, &with_relay, addr) };
     let routes = vec![
-        Route::new(NOVA, Protocol::Http, &nova, http),
-        Route::new(NOVA, Protocol::Grpc, &nova, grpc),
-        Route::new(NOVA, Protocol::Tcp, &nova, tcp),
+        relayed(Protocol::Http, relayed_http),
+        relayed(Protocol::Grpc, relayed_grpc),
+        relayed(Protocol::Tcp, relayed_tcp),
+        Route::new(NOVA_NO_RELAY, Protocol::Http, &nova, http),
+        Route::new(NOVA_NO_RELAY, Protocol::Grpc, &nova, grpc),
+        Route::new(TOKEN, Protocol::Http, &nova, edge),
         Route { callee: "service-c.t.nova", ..Route::new(NOVA_HOST_APP, Protocol::Http, &nova, on_node) },
-        Route { callee: "service-b.t.nova", ..Route::new(NOVA_RELAYED, Protocol::Http, &nova_relayed, relayed) },
     ];
     for route in &routes {
         testbed.wait_for_port("supervisor", route.addr)?;
@@ -273,13 +284,20 @@ fn rules(count: u32) -> Value {
     let get = |paths: &[&str]| json!({"methods": ["GET"], "paths": paths});
     let other = |n| rule(&format!("other-{n}"), "service-a", "http", get(&[&format!("/v1/other-{n}/**")]));
     let mut rules: Vec<_> = (1..count).map(other).collect();
-    rules.extend(["service-a", "service-b"].map(|id| rule(id, id, "http", get(&["/v1/orders/**", "/large"]))));
+    rules.extend(["service-a", "service-b"].map(|id| rule(id, id, "http", get(&["/v1/orders/**"]))));
 
     let with_floods = json!({"methods": ["GET", "POST"], "paths": ["/v1/orders/**", "/endless/*", "/sink"]});
     rules.push(rule("service-c", "service-c", "http", with_floods));
-    rules.push(rule("grpc", "service-a", "grpc", json!({"services": ["shop.v1.Orders"], "methods": ["Get"]})));
+    for callee in ["service-a", "service-b"] {
+        let methods = json!({"services": ["shop.v1.Orders"], "methods": ["Get"]});
+        rules.push(rule(&format!("{callee}-grpc"), callee, "grpc", methods));
+    }
 
-    let tcp_port = json!({"workload": "service-a", "port": "tcp"});
+    let reader = json!({"jwt": {"issuer": ISSUER, "claims": {"scope": ["orders.read"]}}});
+    let edge_port = json!({"workload": "service-a", "port": "edge"});
+    rules.push(json!({"id": "token", "tenant": "t", "from": reader, "to": edge_port, "http": get(&["/v1/orders/**"])}));
+
+    let tcp_port = json!({"workload": "service-b", "port": "tcp"});
     rules.push(json!({"id": "tcp", "tenant": "t", "from": {"workload": "x"}, "to": tcp_port}));
     json!({"rules": rules})
 }

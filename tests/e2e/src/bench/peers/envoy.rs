@@ -1,4 +1,4 @@
-//! Runs Envoy, and configures it as an mTLS terminator.
+//! Runs Envoy, and configures it for both ends of a mutual TLS connection.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -7,43 +7,99 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use super::{Protocol, Route, TlsFiles};
+use super::{CALLEE, Protocol, Route, TlsFiles};
 use crate::bench::case::ENVOY;
 use crate::bench::testbed::{Proxy, Testbed, WORKERS, free_address, path_string, spiffe_id};
 use crate::lab::spawn::stdout;
 
-/// Starts Envoy in front of the Unix socket `app`.
+const ACCESS_LOG: &str = "envoy-access.log";
+
+/// Starts an mTLS terminator in front of `app`, which is an address in Envoy's syntax.
 pub(in crate::bench) fn start(
     testbed: &mut Testbed,
     program: &Path,
     files: &TlsFiles,
-    app: &str,
+    app: &Value,
 ) -> anyhow::Result<Vec<Route>> {
-    let http = free_address("127.0.0.1")?;
-    let grpc = free_address("127.0.0.1")?;
-    let tcp = free_address("127.0.0.1")?;
+    let client = json!({"authenticated": {"principal_name": {"exact": spiffe_id("x")}}});
+    let mut hops = Vec::new();
+    for protocol in [Protocol::Http, Protocol::Grpc, Protocol::Tcp] {
+        let mut hop = Hop::new(testbed, protocol, &client, app)?;
+        let settings = json!({
+            "require_client_certificate": true,
+            "disable_stateless_session_resumption": true,
+            "common_tls_context": tls_context(files, protocol),
+        });
 
-    let log_file = testbed.dir().join("envoy-access.log");
-    let log = extension("access_loggers.file.v3.FileAccessLog", json!({"path": log_file}));
-    let config = json!({"static_resources": {
-        "listeners": [
-            listener(http, files, &["http/1.1"], &[http_filter("app", "GET", "/v1/orders/", &log)]),
-            listener(grpc, files, &["h2"], &[http_filter("grpc", "POST", "/shop.v1.Orders/Get", &log)]),
-            listener(tcp, files, &[], &tcp_filters("app", &log)),
-        ],
-        "clusters": [cluster("app", app, "http_protocol_options"), cluster("grpc", app, "http2_protocol_options")],
-    }});
-
-    let proxy = Proxy { access_log: Some(log_file), ..spawn(testbed, program, &config)? };
-    for addr in [http, grpc, tcp] {
-        testbed.wait_for_port("envoy", addr)?;
+        let tls = extension("transport_sockets.tls.v3.DownstreamTlsContext", settings);
+        hop.listener["filter_chains"][0]["transport_socket"] = tls;
+        hops.push(hop);
     }
 
-    Ok(vec![
-        Route::new(ENVOY, Protocol::Http, &proxy, http),
-        Route::new(ENVOY, Protocol::Grpc, &proxy, grpc),
-        Route::new(ENVOY, Protocol::Tcp, &proxy, tcp),
-    ])
+    serve(testbed, program, &hops)
+}
+
+/// Starts an Envoy that accepts plaintext and calls `callees` over mutual TLS. Returns a route for each.
+pub(in crate::bench) fn start_caller(
+    testbed: &mut Testbed,
+    program: &Path,
+    files: &TlsFiles,
+    callees: &[Route],
+) -> anyhow::Result<Vec<Route>> {
+    let mut hops = Vec::new();
+    for callee in callees {
+        let mut context = tls_context(files, callee.protocol);
+        context["tls_params"] = json!({"tls_maximum_protocol_version": "TLSv1_3"});
+        context["validation_context"]["match_typed_subject_alt_names"] =
+            json!([{"san_type": "DNS", "matcher": {"exact": CALLEE}}]);
+
+        let mut hop = Hop::new(testbed, callee.protocol, &json!({"any": true}), &address(callee.addr))?;
+        hop.cluster["transport_socket"] =
+            extension("transport_sockets.tls.v3.UpstreamTlsContext", json!({"common_tls_context": context}));
+        hops.push(hop);
+    }
+
+    serve(testbed, program, &hops)
+}
+
+/// A listener and the cluster that it forwards to.
+struct Hop {
+    protocol: Protocol,
+    addr: SocketAddr,
+    listener: Value,
+    cluster: Value,
+}
+
+impl Hop {
+    /// Creates a plaintext hop to `upstream` for the RBAC principal `client`.
+    fn new(testbed: &Testbed, protocol: Protocol, client: &Value, upstream: &Value) -> anyhow::Result<Self> {
+        let addr = free_address("127.0.0.1")?;
+        let name = format!("upstream-{}", addr.port());
+        let log = extension("access_loggers.file.v3.FileAccessLog", json!({"path": testbed.dir().join(ACCESS_LOG)}));
+
+        let filters = match protocol {
+            Protocol::Http => vec![http_filter(&name, client, "GET", "/v1/orders/", &log)],
+            Protocol::Grpc => vec![http_filter(&name, client, "POST", "/shop.v1.Orders/Get", &log)],
+            Protocol::Tcp => tcp_filters(&name, client, &log).into(),
+        };
+        let listener = json!({"address": address(addr), "filter_chains": [{"filters": filters}]});
+
+        let options = if protocol == Protocol::Grpc { "http2_protocol_options" } else { "http_protocol_options" };
+        Ok(Self { protocol, addr, listener, cluster: cluster(&name, upstream, options) })
+    }
+}
+
+fn serve(testbed: &mut Testbed, program: &Path, hops: &[Hop]) -> anyhow::Result<Vec<Route>> {
+    let listeners: Vec<_> = hops.iter().map(|hop| &hop.listener).collect();
+    let clusters: Vec<_> = hops.iter().map(|hop| &hop.cluster).collect();
+    let config = json!({"static_resources": {"listeners": listeners, "clusters": clusters}});
+
+    let proxy = Proxy { access_logs: vec![testbed.dir().join(ACCESS_LOG)], ..spawn(testbed, program, &config)? };
+    for hop in hops {
+        testbed.wait_for_port("envoy", hop.addr)?;
+    }
+
+    Ok(hops.iter().map(|hop| Route::new(ENVOY, hop.protocol, &proxy, hop.addr)).collect())
 }
 
 /// Starts Envoy with a bootstrap configuration, and does not wait for its listeners.
@@ -71,23 +127,22 @@ pub(in crate::bench) fn header(name: &str, value: &str) -> Value {
     json!({"header": {"name": name, "string_match": {"exact": value}}})
 }
 
-fn listener(addr: SocketAddr, files: &TlsFiles, alpn: &[&str], filters: &[Value]) -> Value {
-    let identity = json!({"filename": files.identity});
-    let settings = json!({
-        "require_client_certificate": true,
-        "disable_stateless_session_resumption": true,
-        "common_tls_context": {
-            "alpn_protocols": alpn,
-            "tls_certificates": [{"certificate_chain": identity, "private_key": identity}],
-            "validation_context": {"trusted_ca": {"filename": files.ca}},
-        },
-    });
+fn tls_context(files: &TlsFiles, protocol: Protocol) -> Value {
+    let alpn: &[&str] = match protocol {
+        Protocol::Http => &["http/1.1"],
+        Protocol::Grpc => &["h2"],
+        Protocol::Tcp => &[],
+    };
 
-    let tls = extension("transport_sockets.tls.v3.DownstreamTlsContext", settings);
-    json!({"address": address(addr), "filter_chains": [{"filters": filters, "transport_socket": tls}]})
+    let identity = json!({"filename": files.identity});
+    json!({
+        "alpn_protocols": alpn,
+        "tls_certificates": [{"certificate_chain": identity, "private_key": identity}],
+        "validation_context": {"trusted_ca": {"filename": files.ca}},
+    })
 }
 
-fn http_filter(cluster: &str, method: &str, path: &str, log: &Value) -> Value {
+fn http_filter(cluster: &str, client: &Value, method: &str, path: &str, log: &Value) -> Value {
     let request =
         json!({"and_rules": {"rules": [header(":method", method), {"url_path": {"path": {"prefix": path}}}]}});
     let route = json!({"match": {"prefix": "/"}, "route": {"cluster": cluster}});
@@ -99,7 +154,7 @@ fn http_filter(cluster: &str, method: &str, path: &str, log: &Value) -> Value {
         "forward_client_cert_details": "SANITIZE_SET",
         "route_config": {"virtual_hosts": [{"name": "all", "domains": ["*"], "routes": [route]}]},
         "http_filters": [
-            extension("filters.http.rbac.v3.RBAC", json!({"rules": allow_client(&request)})),
+            extension("filters.http.rbac.v3.RBAC", json!({"rules": allow(client, &request)})),
             extension("filters.http.router.v3.Router", json!({})),
         ],
     });
@@ -107,19 +162,18 @@ fn http_filter(cluster: &str, method: &str, path: &str, log: &Value) -> Value {
     extension("filters.network.http_connection_manager.v3.HttpConnectionManager", settings)
 }
 
-fn tcp_filters(cluster: &str, log: &Value) -> [Value; 2] {
-    let rbac = json!({"stat_prefix": "tcp", "rules": allow_client(&json!({"any": true}))});
+fn tcp_filters(cluster: &str, client: &Value, log: &Value) -> [Value; 2] {
+    let rbac = json!({"stat_prefix": "tcp", "rules": allow(client, &json!({"any": true}))});
     let proxy = json!({"stat_prefix": "tcp", "cluster": cluster, "access_log": [log]});
     [extension("filters.network.rbac.v3.RBAC", rbac), extension("filters.network.tcp_proxy.v3.TcpProxy", proxy)]
 }
 
-fn allow_client(permission: &Value) -> Value {
-    let client = json!({"authenticated": {"principal_name": {"exact": spiffe_id("x")}}});
+fn allow(client: &Value, permission: &Value) -> Value {
     json!({"policies": {"x": {"principals": [client], "permissions": [permission]}}})
 }
 
-fn cluster(name: &str, socket: &str, protocol_options: &str) -> Value {
-    let endpoint = json!({"endpoint": {"address": {"pipe": {"path": socket}}}});
+fn cluster(name: &str, upstream: &Value, protocol_options: &str) -> Value {
+    let endpoint = json!({"endpoint": {"address": upstream}});
     json!({
         "name": name,
         "load_assignment": {"cluster_name": name, "endpoints": [{"lb_endpoints": [endpoint]}]},

@@ -4,8 +4,10 @@ use std::fs;
 use std::net::SocketAddr;
 use std::process::Command;
 
+use anyhow::Context;
+
 use super::{CALLEE, Protocol, Route, TlsFiles, word_after};
-use crate::bench::case::{HAPROXY, HAPROXY_BARE};
+use crate::bench::case::HAPROXY;
 use crate::bench::testbed::{Proxy, Testbed, WORKERS, free_address, path_string};
 use crate::lab::spawn::stdout;
 
@@ -26,7 +28,6 @@ const TCP_WORK: &str = "
 /// Starts an mTLS terminator in front of `app`, which is an address in HAProxy's syntax.
 pub(in crate::bench) fn start(testbed: &mut Testbed, files: &TlsFiles, app: &str) -> anyhow::Result<Vec<Route>> {
     let http = free_address("127.0.0.1")?;
-    let bare = free_address("127.0.0.1")?;
     let grpc = free_address("127.0.0.1")?;
     let tcp = free_address("127.0.0.1")?;
 
@@ -36,10 +37,6 @@ pub(in crate::bench) fn start(testbed: &mut Testbed, files: &TlsFiles, app: &str
         "listen http
   bind {http} {tls} alpn http/1.1
   http-request deny unless {client} METH_GET {HTTP_WORK} {IDENTITY_HEADERS}
-  server app {app}
-listen bare
-  bind {bare} {tls} alpn http/1.1
-  http-request deny unless {client} METH_GET
   server app {app}
 listen grpc
   bind {grpc} {tls} alpn h2
@@ -53,33 +50,44 @@ listen tcp
 
     let proxy = spawn(testbed, "haproxy", &listeners, tcp)?;
     Ok(vec![
-        Route::new(HAPROXY_BARE, Protocol::Http, &proxy, bare),
         Route::new(HAPROXY, Protocol::Http, &proxy, http),
         Route::new(HAPROXY, Protocol::Grpc, &proxy, grpc),
         Route::new(HAPROXY, Protocol::Tcp, &proxy, tcp),
     ])
 }
 
-/// Starts a second HAProxy, which accepts plaintext and calls an HTTP or TCP route as the client `x`.
-pub(in crate::bench) fn start_caller(testbed: &mut Testbed, callee: &Route) -> anyhow::Result<Route> {
-    let addr = free_address("127.0.0.1")?;
-    let tls = tls_options(&TlsFiles::issue(testbed, "x")?);
-    let work = if callee.protocol == Protocol::Tcp {
-        TCP_WORK.to_owned()
-    } else {
-        format!("http-request deny unless METH_GET {HTTP_WORK}")
-    };
+/// Starts a second HAProxy, which accepts plaintext and calls `callees` over mutual TLS. Returns a route for each.
+pub(in crate::bench) fn start_caller(
+    testbed: &mut Testbed,
+    files: &TlsFiles,
+    callees: &[Route],
+) -> anyhow::Result<Vec<Route>> {
+    let tls = tls_options(files);
+    let mut listeners = String::new();
+    let mut addrs = Vec::new();
 
-    let listener = format!(
-        "listen caller
-  bind {addr}
+    for callee in callees {
+        let addr = free_address("127.0.0.1")?;
+        let (bind, work, alpn) = match callee.protocol {
+            Protocol::Http => ("", format!("http-request deny unless METH_GET {HTTP_WORK}"), ""),
+            Protocol::Grpc => ("proto h2", format!("http-request deny unless METH_POST {HTTP_WORK}"), "alpn h2"),
+            Protocol::Tcp => ("", TCP_WORK.to_owned(), ""),
+        };
+
+        listeners += &format!(
+            "listen caller-{}
+  bind {addr} {bind}
   {work}
-  server callee {} {tls} verifyhost {CALLEE} no-ssl-reuse",
-        callee.addr
-    );
+  server callee {} {tls} verifyhost {CALLEE} no-ssl-reuse {alpn}
+",
+            addr.port(),
+            callee.addr
+        );
+        addrs.push(addr);
+    }
 
-    let proxy = spawn(testbed, "haproxy-caller", &listener, addr)?;
-    Ok(Route::new(HAPROXY, callee.protocol, &proxy, addr))
+    let proxy = spawn(testbed, "haproxy-caller", &listeners, *addrs.last().context("no callee")?)?;
+    Ok(callees.iter().zip(addrs).map(|(callee, addr)| Route::new(HAPROXY, callee.protocol, &proxy, addr)).collect())
 }
 
 fn tls_options(files: &TlsFiles) -> String {
@@ -100,6 +108,7 @@ defaults
   timeout server 60s
   timeout connect 5s
   http-reuse always
+  default-server pool-purge-delay 5m
 {listeners}
 "
     );
@@ -114,6 +123,6 @@ defaults
     let openssl = word_after(&build, "Running on OpenSSL version : OpenSSL ");
     let version = format!("HAProxy {release} with OpenSSL {openssl}");
 
-    let access_log = Some(testbed.dir().join(format!("{name}.log")));
-    Ok(Proxy { pids: vec![pid], version, access_log, ..Proxy::default() })
+    let access_logs = vec![testbed.dir().join(format!("{name}.log"))];
+    Ok(Proxy { pids: vec![pid], version, access_logs, ..Proxy::default() })
 }

@@ -10,7 +10,7 @@ pub(super) mod nginx;
 
 use std::net::SocketAddr;
 
-use super::testbed::{Proxy, Testbed, path_string};
+use super::testbed::{Proxy, Testbed, path_string, spiffe_id};
 use crate::lab::files::write_secret;
 
 /// The DNS name in every peer's certificate. The supervisor's callee on the guest link has the same one.
@@ -47,9 +47,9 @@ impl Route {
 }
 
 impl TlsFiles {
-    /// Issues a certificate with `name` as its common name and DNS name.
+    /// Issues a certificate with `name` as its common name, DNS name and workload.
     pub(super) fn issue(testbed: &Testbed, name: &str) -> anyhow::Result<Self> {
-        let identity = testbed.ca.issue_pem_named(name, None, Some(name));
+        let identity = testbed.ca.issue_pem_named(name, Some(&spiffe_id(name)), Some(name));
         let file = testbed.dir().join(format!("{name}.pem"));
         write_secret(&file, &identity.combined())?;
 

@@ -24,8 +24,8 @@ pub(in crate::bench) fn start(testbed: &mut Testbed, files: &TlsFiles, app: &str
 
     let build = String::from_utf8(run(Command::new("nginx").arg("-v"))?.stderr)?;
     let version = format!("nginx {}", word_after(&build, "nginx/"));
-    let access_log = Some(testbed.dir().join("nginx-access.log"));
-    let proxy = Proxy { pids, version, access_log, ..Proxy::default() };
+    let access_logs = vec![testbed.dir().join("nginx-access.log")];
+    let proxy = Proxy { pids, version, access_logs, ..Proxy::default() };
 
     Ok(vec![Route::new(NGINX, Protocol::Http, &proxy, http), Route::new(NGINX, Protocol::Grpc, &proxy, grpc)])
 }

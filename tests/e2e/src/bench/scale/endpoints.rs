@@ -17,7 +17,7 @@ use crate::bench::client::Client;
 use crate::bench::measure::SETTLE_TIME;
 use crate::bench::table::{Metric, Table};
 use crate::bench::target::{ORDER, Target, Transport, client_config, request_head};
-use crate::bench::testbed::{Testbed, endpoint, free_address, mtls_port, spiffe_id};
+use crate::bench::testbed::{Link, Testbed, endpoint, free_address, mtls_port, spiffe_id};
 use crate::bench::upstream::{LINK_HANDSHAKES, Upstream};
 use crate::lab::usage::{CpuTimer, memory_kb};
 
@@ -60,7 +60,7 @@ fn prepare(testbed: &Testbed, pods: &[(String, SocketAddr)]) -> anyhow::Result<T
     let mut endpoints = Vec::new();
     for (name, addr) in pods {
         fs::hard_link(&guest, testbed.guest_socket(name)?)?;
-        endpoints.push(endpoint(name, &addr.ip().to_string(), true, &[mtls_port("http", *addr, 8080)]));
+        endpoints.push(endpoint(name, &addr.ip().to_string(), Link::Unframed, &[mtls_port("http", *addr, 8080)]));
     }
 
     testbed.write_endpoints(&endpoints)?;

@@ -7,7 +7,7 @@ mod endpoints;
 pub(super) mod neighbour;
 
 use super::Args;
-use super::case::{Case, HAPROXY, NGINX, NOVA, Pattern, Row, Suite};
+use super::case::{Case, HAPROXY, NOVA, Pattern, Row, Suite};
 use super::ingress::{Ingress, REPEATED, UNCACHED};
 use super::load;
 use super::measure::under_load;
@@ -15,7 +15,7 @@ use super::table::{Metric, Table, median};
 use super::target::{ORDER, UNCACHED_ORDER};
 
 /// The proxies that these cases compare.
-pub(super) const PROXIES: [&str; 3] = [NOVA, HAPROXY, NGINX];
+pub(super) const PROXIES: [&str; 2] = [NOVA, HAPROXY];
 /// Request rates, in percent of a proxy's capacity.
 const LOAD_SHARES: [u32; 3] = [25, 50, 75];
 const CAPACITY_ROUNDS: usize = 3;
@@ -78,6 +78,7 @@ fn connections(args: &Args) -> anyhow::Result<Table> {
 
     // The median follows from the rate, and the table must fit a terminal.
     table.remove_column(Metric::P50Ms);
+    table.remove_column(Metric::ProxyUs);
     Ok(table)
 }
 

@@ -52,6 +52,7 @@ pub(super) fn measure(args: &Args) -> anyhow::Result<Table> {
     // The rate is fixed, and the CPU time is mostly the flood's.
     table.remove_column(Metric::PerSecond);
     table.remove_column(Metric::CpuUs);
+    table.remove_column(Metric::ProxyUs);
     Ok(table)
 }
 
