@@ -20,7 +20,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     # The programs need the glibc that they were built with, so this is the oldest supported host.
     container: rust:1.95-bookworm
-    timeout-minutes: 180
+    timeout-minutes: 300
     steps:
       - uses: actions/checkout@v4
         with:
@@ -30,7 +30,7 @@ jobs:
         with:
           init-shell: none
       - name: Check advisories, and build the packages, images and chart
-        run: cargo xtask dist --release "$GITHUB_REF_NAME"
+        run: cargo xtask dist --pgo --release "$GITHUB_REF_NAME"
       - uses: actions/upload-artifact@v4
         with:
           name: dist-${{ matrix.arch }}

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 
 use crate::tools::ToolSet;
 use crate::{bench, paths, report, setup};
@@ -97,10 +97,15 @@ fn train(supervisor: &Path, profdata: &Path) -> anyhow::Result<PathBuf> {
     Ok(counts)
 }
 
-/// Finds the `llvm-profdata` that matches the compiler's version of LLVM.
+/// Finds the `llvm-profdata` that matches the compiler's version of LLVM, and installs it if it is missing.
 fn find_profdata() -> anyhow::Result<PathBuf> {
     let program = Path::new(&rustc_print("target-libdir")?).with_file_name("bin").join("llvm-profdata");
-    ensure!(program.is_file(), "--pgo needs llvm-profdata; run: rustup component add llvm-tools");
+    if !program.is_file() {
+        let mut install = Command::new("rustup");
+        report::command("installing llvm-tools", install.args(["component", "add", "llvm-tools"]))
+            .with_context(|| format!("--pgo needs the llvm-profdata of this compiler at {}", program.display()))?;
+    }
+
     Ok(program)
 }
 
