@@ -76,8 +76,9 @@ fn removed_member_fails_cleanly(cluster: &Cluster) -> anyhow::Result<()> {
     })?;
 
     for line in records.lines() {
-        let is_wrong = [r#""reason":"upstream_timeout""#, r#""reason":"no_grant""#].iter().any(|it| line.contains(it));
-        ensure!(!is_wrong, "{line}");
+        // `dest_skipped` has reasons too. It shows a timeout if the pod's network was removed under a dial.
+        let record: serde_json::Value = serde_json::from_str(line)?;
+        ensure!(record["reason"] != "upstream_timeout" && record["reason"] != "no_grant", "{line}");
     }
     Ok(())
 }
