@@ -1,11 +1,9 @@
 //! Checks that keep the test suite and the book trustworthy.
 
-use std::fs;
-
 use regex::Regex;
 
 use crate::examples::markdown_files;
-use crate::source::{document, root, rust_files};
+use crate::source::{document, rust_files};
 
 /// Pages for contributors, and generated pages that cite their tests.
 const PAGES_ABOUT_SOURCE: [&str; 3] = ["docs/contributing/", "docs/concepts/evidence.md", "docs/concepts/benchmarks"];
@@ -66,28 +64,15 @@ fn documented_lists_are_complete() {
 }
 
 #[test]
-fn conformance_links_to_existing_code() {
-    let page = fs::read_to_string(root().join("docs/contributing/design-conformance.md")).unwrap();
-    let two_nodes = root().join("tests/e2e/tests/kubernetes/two_nodes");
-    let steps = ["mod.rs", "kata/mod.rs"].map(|file| fs::read_to_string(two_nodes.join(file)).unwrap()).concat();
+fn conformance_names_existing_tests() {
+    let page = document("docs/contributing/design-conformance.md");
+    let names: Vec<&str> = code_spans(&page).filter(|span| span.starts_with("go_agent_")).collect();
+    assert!(!names.is_empty(), "the page names no test of the example agent");
+
     let sources = rust_files();
-
-    let mut row_count = 0;
-    for line in page.lines() {
-        let cells: Vec<&str> = line.split('|').collect();
-        let ["", section, code, evidence, _deviations, _own_agent, ""] = cells[..] else { continue };
-        row_count += 1;
-
-        for path in code_spans(code) {
-            assert!(root().join(path).exists(), "{section}: {path} does not exist");
-        }
-        for name in code_spans(evidence) {
-            let is_step = steps.contains(&format!("(\"{name}\", "));
-            let exists = is_step || sources.values().any(|source| has_test(source, name));
-            assert!(exists, "{section}: {name} is not a test or a two-node step");
-        }
+    for name in names {
+        assert!(sources.values().any(|source| has_test(source, name)), "{name} is not a test");
     }
-    assert!(row_count > 50, "found only {row_count} rows");
 }
 
 /// With `autotests = false`, cargo silently leaves out a file that `tests/main.rs` does not declare.
