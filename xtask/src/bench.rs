@@ -15,6 +15,11 @@ use crate::stage::Stage;
 use crate::tools::ToolSet;
 use crate::{layout, lint, paths, report, setup};
 
+/// The page of the book that has the summary and the plots.
+const PAGE_PATH: &str = "docs/concepts/benchmarks.md";
+/// The file that has the tables of every benchmark.
+const TABLES_PATH: &str = "tests/e2e/src/bench/RESULTS.md";
+
 /// Parts of the names of the tests that `isolation` and `failover` run.
 pub(crate) const ISOLATION_SCENARIOS: &[&str] =
     &["hostile::", "serves_neighbour", "drain::closes_pooled_guest_connections", "drain::zero", "scale::"];
@@ -146,7 +151,8 @@ fn lab(args: &Args, suite: Option<&str>) -> anyhow::Result<ExitCode> {
     if let Some(case) = &args.case {
         bench.args(["--case", case]);
     } else if args.supervisor.is_none() {
-        bench.arg("--out").arg(paths::root().join("docs/concepts/benchmarks.md"));
+        bench.arg("--out").arg(paths::root().join(TABLES_PATH));
+        bench.arg("--page").arg(paths::root().join(PAGE_PATH));
     }
 
     if args.json {
@@ -247,7 +253,7 @@ fn kubernetes(args: &Args) -> anyhow::Result<ExitCode> {
     record("kubernetes", bench.envs(Stage::default().env()?), args)
 }
 
-/// Runs `bench` and prints its output. After a complete run, that also replaces the section `name` of the report.
+/// Runs `bench` and prints its output. After a complete run, that also replaces the section `name` of the tables.
 fn record(name: &str, bench: &mut Command, args: &Args) -> anyhow::Result<ExitCode> {
     let output = bench.args(args.json.then_some("--json")).stderr(Stdio::inherit()).output()?;
     ensure!(output.status.success(), "benchmark failed");
@@ -256,7 +262,7 @@ fn record(name: &str, bench: &mut Command, args: &Args) -> anyhow::Result<ExitCo
     print!("{section}");
 
     if !args.json && args.case.is_none() {
-        let path = paths::root().join("docs/concepts/benchmarks.md");
+        let path = paths::root().join(TABLES_PATH);
         let heading = format!("\n## `cargo xtask bench {name}`\n");
         let report = std::fs::read_to_string(&path)?;
         let (before, old) = report.split_once(&heading).unwrap_or((&report, ""));

@@ -54,7 +54,7 @@ enum Command {
     Test(test::Args),
     /// Compare real clients and servers with and without the supervisor
     Transparency(transparency::Args),
-    /// Run benchmarks and update docs/concepts/benchmarks.md
+    /// Run benchmarks and update their recorded results
     Bench(bench::Args),
     /// Check the security claims and write the evidence report
     Evidence(evidence::Args),

@@ -1,4 +1,4 @@
-//! Updates `docs/concepts/benchmarks.md`. A run replaces only the sections that it measured.
+//! Updates `docs/concepts/benchmarks.md` and `RESULTS.md`. A run replaces only the sections that it measured.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -15,12 +15,12 @@ pub(super) fn write_section(file: &Path, heading: &str, body: &str) -> anyhow::R
     fs::write(file, replace_section(&old, heading, body)).with_context(|| file.display().to_string())
 }
 
-/// Writes a plot to a directory next to `file`, and returns the Markdown that shows it.
-pub(super) fn write_plot(file: &Path, name: &str, title: &str, svg: &str) -> anyhow::Result<String> {
+/// Writes a plot to `benchmarks/NAME.svg`, next to `file`.
+pub(super) fn write_plot(file: &Path, name: &str, svg: &str) -> anyhow::Result<()> {
     let dir = file.with_file_name("benchmarks");
     fs::create_dir_all(&dir)?;
     fs::write(dir.join(format!("{name}.svg")), svg)?;
-    Ok(format!("![{title}](benchmarks/{name}.svg)\n\n"))
+    Ok(())
 }
 
 fn replace_section(old: &str, heading: &str, body: &str) -> String {

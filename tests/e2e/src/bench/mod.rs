@@ -82,9 +82,12 @@ pub struct Args {
     /// Policy engine [default: that of `nova-policy bundle build`]
     #[arg(long, value_parser = ["rego", "wasm"])]
     engine: Option<String>,
-    /// Markdown file in which to replace the measured sections
+    /// Markdown file in which to replace the tables of the measured suites
     #[arg(long, conflicts_with_all = ["case", "engine"])]
     out: Option<PathBuf>,
+    /// Markdown file in which to replace the summary. The plots are written beside it
+    #[arg(long, requires = "out")]
+    page: Option<PathBuf>,
     /// Print one JSON object instead of tables
     #[arg(long)]
     json: bool,
@@ -128,7 +131,10 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
     println!("{}", if args.json { report.to_json()? } else { report.to_text() });
     if let Some(file) = &args.out {
-        report.write(file, &suites, args.suite.is_none())?;
+        report.write_tables(file, &suites)?;
+    }
+    if let Some(file) = &args.page {
+        report.write_page(file, args.suite.is_none())?;
     }
 
     ensure!(report.failed.is_empty(), "failed cases: {}", report.failed.join(", "));

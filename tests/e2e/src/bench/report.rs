@@ -77,23 +77,32 @@ impl Report {
         text
     }
 
-    /// Replaces the sections of `suites` in the Markdown `file`, and their plots.
-    pub(super) fn write(&self, file: &Path, suites: &[&Suite], with_summary: bool) -> anyhow::Result<()> {
-        if with_summary {
-            let svg = summary::comparison_plot(&self.summary)?;
-            let plot = write_plot(file, "comparison", "CPU time relative to other proxies", &svg)?;
-            let table = summary::render(&self.summary, Format::Markdown);
-            write_section(file, "Summary", &format!("{table}\n\n{plot}{}", self.conditions(self.cases.iter())))?;
+    /// Replaces the plots of the measured cases, which the Markdown `file` links to, and optionally its summary.
+    pub(super) fn write_page(&self, file: &Path, with_summary: bool) -> anyhow::Result<()> {
+        for CaseReport { case, table, .. } in &self.cases {
+            if let Some(svg) = summary::case_plot(case, table) {
+                write_plot(file, case, &svg?)?;
+            }
         }
 
+        if with_summary {
+            write_plot(file, "comparison", &summary::comparison_plot(&self.summary)?)?;
+            let plot = "![CPU time relative to other proxies](benchmarks/comparison.svg)";
+            let table = summary::render(&self.summary, Format::Markdown);
+            write_section(file, "Summary", &format!("{table}\n\n{plot}\n\n{}", self.conditions(self.cases.iter())))?;
+            eprintln!("wrote {}", file.display());
+        }
+
+        Ok(())
+    }
+
+    /// Replaces the sections of `suites` in the Markdown `file`.
+    pub(super) fn write_tables(&self, file: &Path, suites: &[&Suite]) -> anyhow::Result<()> {
         for suite in suites {
             let cases = self.cases.iter().filter(|report| suite.cases.iter().any(|case| case.id == report.case));
             let mut text = format!("{}\n\n{}\n", self.conditions(cases.clone()), suite.description);
             for CaseReport { case, title, table, .. } in cases {
                 text += &format!("### {title} (`{case}`)\n\n");
-                if let Some(svg) = summary::case_plot(case, table) {
-                    text += &write_plot(file, case, title, &svg?)?;
-                }
                 text += &format!("{}\n\n", table.render(Format::Markdown));
             }
 
@@ -142,4 +151,45 @@ pub(super) fn describe_machine() -> anyhow::Result<String> {
     let cores = std::thread::available_parallelism()?;
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").context("osrelease")?;
     Ok(format!("{}, {cores} cores, Linux {}", model.map_or("unknown CPU", |(_, name)| name), kernel.trim()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::bench::case::{HAPROXY, NOVA};
+    use crate::bench::ingress::SUITE;
+    use crate::bench::table::Metric;
+
+    #[test]
+    fn separates_summary_from_tables() {
+        let mut table = Table::default();
+        table.record(HAPROXY, None, &[(Metric::CpuUs, 20.0)]);
+        table.record(NOVA, None, &[(Metric::CpuUs, 30.0)]);
+
+        let mut report = Report {
+            date: String::new(),
+            machine: String::new(),
+            build: "",
+            seconds: 1.0,
+            rounds: 1,
+            summary: vec![],
+            cases: vec![],
+            failed: vec![],
+        };
+        let case = SUITE.cases.iter().find(|case| case.id == "keep-alive").unwrap();
+        report.add(case, 1, table);
+
+        let dir = tempfile::tempdir().unwrap();
+        report.write_page(&dir.path().join("page.md"), true).unwrap();
+        report.write_tables(&dir.path().join("tables.md"), &[&SUITE]).unwrap();
+
+        let page = fs::read_to_string(dir.path().join("page.md")).unwrap();
+        assert!(page.contains("1.50 [1.50-1.50]") && !page.contains("CPU us"), "{page}");
+        assert!(dir.path().join("benchmarks/comparison.svg").exists());
+
+        let tables = fs::read_to_string(dir.path().join("tables.md")).unwrap();
+        assert!(tables.contains("CPU us") && !tables.contains("## Summary"), "{tables}");
+    }
 }

@@ -19,7 +19,7 @@ enum Command {
     /// Start a node and run the end-to-end scenarios against it
     Lab(scenarios::Args),
     /// Benchmark the supervisor and syscall supervision
-    Bench(bench::Args),
+    Bench(Box<bench::Args>),
     /// Benchmark the Kubernetes controller
     BenchKubernetes(bench::kubernetes::Args),
     /// Upgrade a node under load and report failed requests as JSON
