@@ -1,12 +1,16 @@
-//! A workload app: an HTTP/1.1 server that records every request.
+//! A workload app: an HTTP/1.1 and gRPC server that records every request.
 
 use std::path::PathBuf;
 
-use serde_json::json;
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt, BufReader};
 
-use crate::link::{Listener, SocketAddress};
+use crate::link::{Duplex, Listener, SocketAddress};
 use crate::records::Records;
-use crate::{block_on, http};
+use crate::{block_on, grpc, http};
+
+/// The start of the HTTP/2 connection preface (RFC 9113, section 3.4).
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0";
 
 /// Arguments of `nova-lab app`.
 #[derive(clap::Args)]
@@ -37,9 +41,19 @@ pub async fn serve(listener: Listener, name: String, records: Records) -> anyhow
         let metadata = json!({"app": name});
         let records = records.clone();
         tokio::spawn(async move {
-            if let Err(error) = http::serve(stream, metadata.clone(), records.clone()).await {
+            if let Err(error) = serve_connection(stream, metadata.clone(), records.clone()).await {
                 records.push(json!({"error": error.to_string(), "app": metadata["app"]}));
             }
         });
+    }
+}
+
+async fn serve_connection(stream: Box<dyn Duplex>, metadata: Value, records: Records) -> anyhow::Result<()> {
+    let mut stream = BufReader::new(stream);
+
+    if stream.fill_buf().await?.starts_with(HTTP2_PREFACE) {
+        grpc::serve(stream, records).await
+    } else {
+        http::serve(stream, metadata, records).await
     }
 }

@@ -75,15 +75,15 @@ async fn respond<S: AsyncWrite + Unpin>(stream: &mut S, request: &Request, metad
         return respond_slowly(stream, seconds).await;
     }
 
-    let body = if target.ends_with("/echo") {
+    let body = if target.split('/').any(|segment| segment == "echo") {
         request.body.clone()
     } else {
         json!({"served_by": metadata["app"], "line": request.line}).to_string().into_bytes()
     };
 
     let head = format!("HTTP/1.1 200 OK\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n", body.len());
-    stream.write_all(head.as_bytes()).await?;
-    stream.write_all(&body).await?;
+    // After a first write, Nagle's algorithm would hold back the body until the client's delayed ACK.
+    stream.write_all(&[head.as_bytes(), &body].concat()).await?;
     Ok(stream.flush().await?)
 }
 

@@ -6,12 +6,14 @@
 pub mod agent;
 pub mod app;
 pub mod flood;
+mod grpc;
 pub mod http;
 pub mod link;
 pub mod load;
 pub mod orders;
 pub mod probe;
 pub mod records;
+mod response;
 pub mod talk;
 pub mod tcp_first;
 

@@ -1,7 +1,7 @@
 //! A load generator that never retries and counts failed requests. Each client has one request in flight, and
 //! reconnects when the server signals that it is closing the connection.
 
-use std::fmt;
+use std::convert::Infallible;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -10,24 +10,36 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use http_body_util::{BodyExt, Empty};
+use http_body_util::combinators::BoxBody;
+use http_body_util::{BodyExt, Empty, Full};
 use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
-use hyper::{Request, Response, StatusCode, header};
+use hyper::{Method, Request, Response, StatusCode, header};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use rustls_pki_types::ServerName;
 use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
 
+use crate::grpc::{self, MessageSender};
 use crate::link::{Duplex, SocketAddress};
+use crate::response::ResponseError;
 use crate::{block_on, client, now_ms};
 
 /// A request that takes longer counts as failed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay after a failure, to avoid a busy loop while the node is down.
 const FAILURE_DELAY: Duration = Duration::from_millis(20);
+/// The lengths of uploads, which are used in turn. The last ones exceed what a supervisor keeps for a retry.
+const UPLOAD_LENGTHS: [usize; 7] = [1, 200, 1_500, 4_096, 16_385, 70_000, 250_000];
+/// Number of messages in each direction of a gRPC stream.
+const STREAM_MESSAGES: usize = 4;
+/// Delay between the messages of a slow stream, which then lasts long enough to get an `open` record.
+const SLOW_MESSAGE_INTERVAL: Duration = Duration::from_millis(500);
+
+type RequestBody = BoxBody<Bytes, Infallible>;
 
 /// HTTP version and connection reuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -40,6 +52,19 @@ pub enum ConnectionMode {
     Http2,
 }
 
+/// The kind of request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum CallKind {
+    /// A GET request
+    Get,
+    /// A POST request whose body must be echoed. Every second one has no declared length
+    Upload,
+    /// A gRPC stream whose messages must be echoed
+    Stream,
+    /// Likewise, with pauses between the messages
+    SlowStream,
+}
+
 /// Arguments of `nova-lab load`.
 #[derive(clap::Args)]
 pub struct Args {
@@ -49,10 +74,13 @@ pub struct Args {
     /// HTTP version and connection reuse
     #[arg(long, value_enum)]
     mode: ConnectionMode,
-    /// URL to GET (sent in absolute form to a proxy)
+    /// The kind of request
+    #[arg(long, value_enum, default_value = "get")]
+    call: CallKind,
+    /// URL to request (sent in absolute form to a proxy)
     #[arg(long)]
     url: hyper::Uri,
-    /// Treat the server as a forward proxy
+    /// Treat the server as a forward proxy. HTTP/2 then uses a CONNECT tunnel
     #[arg(long)]
     proxy: bool,
     /// PEM file of trusted root certificates; enables TLS
@@ -105,12 +133,29 @@ pub struct RequestResult {
     pub started_ms: u64,
     /// End time in Unix milliseconds.
     pub ended_ms: u64,
-    /// Whether the request timed out.
-    pub timed_out: bool,
-    /// Status of the response, if all of it arrived.
-    pub status: Option<u16>,
+    /// The way that the request ended.
+    pub outcome: Outcome,
     /// Error message if the request failed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
+}
+
+/// The way that a request ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Outcome {
+    /// The whole response arrived, with the status 200 and the expected body.
+    Succeeded,
+    /// A complete response with another HTTP status.
+    Status(u16),
+    /// A gRPC call that ended with a status other than `OK`.
+    GrpcStatus(u16),
+    /// A response that claims success, but has the wrong body.
+    Corrupt,
+    /// The connection, its tunnel or its TLS handshake failed, or the stream was reset.
+    Unanswered,
+    /// Nothing ended the request in time.
+    TimedOut,
 }
 
 impl LoadOutcome {
@@ -182,23 +227,22 @@ struct LoadGenerator {
     started: AtomicU64,
 }
 
-/// A complete response with a status other than 200.
-#[derive(Debug)]
-struct StatusError {
-    status: StatusCode,
-    body: Bytes,
+/// A request, with the means to check its response.
+struct Call {
+    request: Request<RequestBody>,
+    expected: Expected,
 }
 
-impl fmt::Display for StatusError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "status {}: {}", self.status, String::from_utf8_lossy(&self.body))
-    }
+enum Expected {
+    AnyBody,
+    Echo(Bytes),
+    Messages(MessageSender),
 }
 
 /// The sending half of an HTTP connection.
 enum Connection {
-    Http1(http1::SendRequest<Empty<Bytes>>),
-    Http2(http2::SendRequest<Empty<Bytes>>),
+    Http1(http1::SendRequest<RequestBody>),
+    Http2(http2::SendRequest<RequestBody>),
 }
 
 async fn run_client(generator: Arc<LoadGenerator>, deadline: Instant) -> LoadOutcome {
@@ -207,19 +251,17 @@ async fn run_client(generator: Arc<LoadGenerator>, deadline: Instant) -> LoadOut
     while Instant::now() < deadline {
         let number = generator.started.fetch_add(1, Ordering::Relaxed);
         let started_ms = now_ms();
-        let number = if generator.args.each { number.to_string() } else { String::new() };
-        let response = timeout(REQUEST_TIMEOUT, generator.send_one(&mut idle_connection, &number)).await;
-        let timed_out = response.is_err();
+        let response = timeout(REQUEST_TIMEOUT, generator.send_one(&mut idle_connection, number)).await;
         let error = response.context("request timed out").flatten().err();
 
         if generator.args.each {
-            let path = generator.args.url.path().to_owned() + &number;
-            let status = match &error {
-                None => Some(StatusCode::OK.as_u16()),
-                Some(error) => error.downcast_ref::<StatusError>().map(|error| error.status.as_u16()),
-            };
-            let error = error.as_ref().map(|error| format!("{error:#}"));
-            outcome.calls.push(RequestResult { path, started_ms, ended_ms: now_ms(), timed_out, status, error });
+            outcome.calls.push(RequestResult {
+                path: format!("{}{number}", generator.args.url.path()),
+                started_ms,
+                ended_ms: now_ms(),
+                outcome: error.as_ref().map_or(Outcome::Succeeded, classify),
+                error: error.as_ref().map(|error| format!("{error:#}")),
+            });
         }
 
         match error {
@@ -238,10 +280,20 @@ async fn run_client(generator: Arc<LoadGenerator>, deadline: Instant) -> LoadOut
     outcome
 }
 
+fn classify(error: &anyhow::Error) -> Outcome {
+    match error.downcast_ref::<ResponseError>() {
+        Some(ResponseError::Http { status, .. }) => Outcome::Status(status.as_u16()),
+        Some(ResponseError::Grpc(code)) => Outcome::GrpcStatus(*code),
+        Some(ResponseError::Corrupt) => Outcome::Corrupt,
+        None if error.is::<tokio::time::error::Elapsed>() => Outcome::TimedOut,
+        None => Outcome::Unanswered,
+    }
+}
+
 impl LoadGenerator {
-    /// Sends one request with `number` appended to its path, reusing the idle connection if it is still usable. A
-    /// connection that fails is discarded.
-    async fn send_one(&self, idle_connection: &mut Option<Connection>, number: &str) -> anyhow::Result<()> {
+    /// Sends the request with this number, reusing the idle connection if it is still usable. A connection that fails
+    /// is discarded.
+    async fn send_one(&self, idle_connection: &mut Option<Connection>, number: u64) -> anyhow::Result<()> {
         let reusable = match idle_connection.take() {
             Some(mut connection) => connection.is_usable().await.then_some(connection),
             None => None,
@@ -253,37 +305,61 @@ impl LoadGenerator {
             None => self.connect().await?,
         };
 
-        let response = match connection.send(self.request(number)?).await {
+        let Call { request, mut expected } = self.call(number)?;
+        let response = match connection.send(request).await {
             // The connection closed before the request was written, so this does not count as a retry.
             Err(error) if is_reused && error.is_canceled() => {
                 connection = self.connect().await?;
-                connection.send(self.request(number)?).await
+
+                let call = self.call(number)?;
+                expected = call.expected;
+                connection.send(call.request).await
             }
             response => response,
         };
 
-        let response = response.context("failed to send request")?;
+        self.check_response(response.context("failed to send request")?, expected).await?;
+
+        *idle_connection = (self.args.mode != ConnectionMode::New).then_some(connection);
+        Ok(())
+    }
+
+    async fn check_response(&self, response: Response<Incoming>, expected: Expected) -> anyhow::Result<()> {
         let status = response.status();
+
+        let echo = match expected {
+            Expected::Messages(sender) if status == StatusCode::OK => {
+                let is_slow = self.args.call == CallKind::SlowStream;
+                let pause = if is_slow { SLOW_MESSAGE_INTERVAL } else { Duration::ZERO };
+                return sender.exchange(response, STREAM_MESSAGES, pause).await;
+            }
+            Expected::Echo(sent) => Some(sent),
+            Expected::Messages(_) | Expected::AnyBody => None,
+        };
+
         let body = response.into_body().collect().await.context("failed to read response body")?.to_bytes();
-        ensure!(status == StatusCode::OK, StatusError { status, body });
+        ensure!(status == StatusCode::OK, ResponseError::Http { status, body });
+        ensure!(echo.is_none_or(|sent| sent == body), ResponseError::Corrupt);
 
         let length = body.len();
         ensure!(
             self.args.length.is_none_or(|expected| expected == length),
             "unexpected response length: {length} bytes"
         );
-
-        *idle_connection = (self.args.mode != ConnectionMode::New).then_some(connection);
         Ok(())
     }
 
-    fn request(&self, number: &str) -> anyhow::Result<Request<Empty<Bytes>>> {
+    fn call(&self, number: u64) -> anyhow::Result<Call> {
         let url = &self.args.url;
         let host = url.authority().context("URL has no host")?.as_str();
 
         let absolute_form = self.args.proxy || self.args.mode == ConnectionMode::Http2;
-        let target = if absolute_form { url.to_string() } else { url.path().to_owned() + &query(url) };
-        let mut request = Request::get(target + number);
+        let mut target = if absolute_form { url.to_string() } else { url.path().to_owned() + &query(url) };
+        if self.args.each {
+            target += &number.to_string();
+        }
+
+        let mut request = Request::get(target);
         if self.args.mode != ConnectionMode::Http2 {
             request = request.header(header::HOST, host);
         }
@@ -291,11 +367,31 @@ impl LoadGenerator {
             request = request.header(header::CONNECTION, "close");
         }
 
-        Ok(request.body(Empty::new())?)
+        match self.args.call {
+            CallKind::Get => Ok(Call { request: request.body(Empty::new().boxed())?, expected: Expected::AnyBody }),
+            CallKind::Upload => {
+                let content = upload_content(number);
+                let body = Full::new(content.clone());
+
+                // `map_frame` hides the length.
+                let body = if number.is_multiple_of(2) { body.boxed() } else { body.map_frame(|frame| frame).boxed() };
+                Ok(Call { request: request.method(Method::POST).body(body)?, expected: Expected::Echo(content) })
+            }
+            CallKind::Stream | CallKind::SlowStream => {
+                let (sender, body) = grpc::channel();
+                let request = request.method(Method::POST).header(header::CONTENT_TYPE, grpc::MEDIA_TYPE);
+                let request = request.header(header::TE, "trailers").body(body.boxed())?;
+                Ok(Call { request, expected: Expected::Messages(sender) })
+            }
+        }
     }
 
     async fn connect(&self) -> anyhow::Result<Connection> {
         let mut stream = self.args.to.connect().await.context("failed to connect")?;
+        if self.args.proxy && self.args.mode == ConnectionMode::Http2 {
+            open_tunnel(&mut stream, &self.args.url).await.context("failed to open a tunnel")?;
+        }
+
         if let Some(tls) = &self.tls {
             let name = ServerName::try_from(self.args.url.host().context("URL has no host")?.to_owned())?;
             stream = Box::new(tls.connect(name, stream).await.context("TLS handshake failed")?) as Box<dyn Duplex>;
@@ -324,12 +420,43 @@ impl Connection {
         }
     }
 
-    async fn send(&mut self, request: Request<Empty<Bytes>>) -> hyper::Result<Response<Incoming>> {
+    async fn send(&mut self, request: Request<RequestBody>) -> hyper::Result<Response<Incoming>> {
         match self {
             Self::Http1(sender) => sender.send_request(request).await,
             Self::Http2(sender) => sender.send_request(request).await,
         }
     }
+}
+
+/// Sends CONNECT, as gRPC clients do with a proxy.
+async fn open_tunnel(stream: &mut impl Duplex, url: &hyper::Uri) -> anyhow::Result<()> {
+    let host = url.host().context("URL has no host")?;
+    let port = url.port_u16().unwrap_or(443);
+    stream.write_all(format!("CONNECT {host}:{port} HTTP/1.1\r\nhost: {host}:{port}\r\n\r\n").as_bytes()).await?;
+
+    // Byte by byte, because the server's HTTP/2 preface may follow.
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n") {
+        head.push(stream.read_u8().await?);
+    }
+
+    let head = String::from_utf8_lossy(&head);
+    ensure!(head.starts_with("HTTP/1.1 200"), "{}", head.lines().next().unwrap_or_default());
+    Ok(())
+}
+
+/// Returns a body in which any lost, repeated or foreign part shows.
+fn upload_content(number: u64) -> Bytes {
+    let len = UPLOAD_LENGTHS[number as usize % UPLOAD_LENGTHS.len()];
+
+    let mut content = Vec::with_capacity(len + 8);
+    while content.len() < len {
+        let word = (number << 32) | content.len() as u64;
+        content.extend_from_slice(&word.to_le_bytes());
+    }
+
+    content.truncate(len);
+    content.into()
 }
 
 fn query(url: &hyper::Uri) -> String {

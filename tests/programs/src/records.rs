@@ -1,5 +1,5 @@
-//! Event log of a lab program: one JSON value per event, held in memory (guests) and optionally appended to a file
-//! (host programs).
+//! Event log of a lab program: one JSON value per event, held in memory (guests) or appended to a file (host
+//! programs).
 
 use std::fs::{File, OpenOptions};
 use std::io::Write;
@@ -21,7 +21,7 @@ struct Inner {
 }
 
 impl Records {
-    /// Creates a log that also appends each event to `path` as a JSON line, if a path is given.
+    /// Creates a log that appends each event to `path` as a JSON line, or holds it in memory if there is no path.
     pub fn with_file(path: Option<&Path>) -> std::io::Result<Self> {
         let file = path.map(|path| OpenOptions::new().create(true).append(true).open(path)).transpose()?;
         Ok(Self { inner: Arc::new(Mutex::new(Inner { events: Vec::new(), file })) })
@@ -30,15 +30,14 @@ impl Records {
     /// Adds an event. Write errors are printed to stderr, and any test that depends on the file will then fail.
     pub fn push(&self, event: Value) {
         let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(file) = &mut inner.file
-            && let Err(error) = writeln!(file, "{event}")
-        {
+        let Some(file) = &mut inner.file else { return inner.events.push(event) };
+
+        if let Err(error) = file.write_all(format!("{event}\n").as_bytes()) {
             eprintln!("failed to write record: {error}");
         }
-        inner.events.push(event);
     }
 
-    /// Returns all events recorded so far.
+    /// Returns the events in memory.
     pub fn all(&self) -> Vec<Value> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner).events.clone()
     }

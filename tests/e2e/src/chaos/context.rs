@@ -1,21 +1,32 @@
 //! State shared by all threads of a chaos run.
 
-use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use nova_programs::now_ms;
 use nova_testkit::pki::Ca;
-use serde_json::Value;
 
+use super::clients::Journal;
 use super::history::FaultHistory;
+use super::logs::Delivery;
 use super::publisher::Publisher;
-use crate::lab::files::Workload;
+use crate::lab::files::{A, Workload};
 use crate::lab::identities::{Identities, SvidFiles};
 use crate::lab::node::LabNode;
 
 /// SPIFFE ID of the external clients.
 const CLIENT_ID: &str = "spiffe://partner/callers";
+
+/// The kind of run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mode {
+    /// Light load and dense faults, among them kills of the supervisors and the node agent.
+    Kill,
+    /// Heavy load, and time between the faults. No daemon is killed.
+    Soak,
+}
 
 /// The shared state of one run.
 pub(super) struct ChaosContext<'a> {
@@ -23,33 +34,31 @@ pub(super) struct ChaosContext<'a> {
     pub(super) history: &'a FaultHistory,
     pub(super) publisher: Publisher<'a>,
     pub(super) seed: u64,
-    /// Whether the supervisors and the node agent are killed.
-    pub(super) kills_daemons: bool,
+    pub(super) mode: Mode,
     /// No new request or fault starts after this time.
     pub(super) deadline: Instant,
     /// PEM certificate and key of the external clients.
     identity: Mutex<String>,
-    /// Request paths collected from apps, whose own logs are lost when their guests stop.
-    received: Mutex<BTreeSet<String>>,
+    journal: Mutex<Journal>,
+    /// Requests collected from apps, whose own logs are lost when their guests stop.
+    deliveries: Mutex<Vec<Delivery>>,
+    /// The time of the last collection from service-a.
+    collected_ms: AtomicU64,
 }
 
 impl<'a> ChaosContext<'a> {
-    pub(super) fn new(
-        node: &'a LabNode,
-        history: &'a FaultHistory,
-        seed: u64,
-        duration: Duration,
-        kills_daemons: bool,
-    ) -> Self {
+    pub(super) fn new(node: &'a LabNode, history: &'a FaultHistory, seed: u64, duration: Duration, mode: Mode) -> Self {
         Self {
             node,
             history,
             publisher: Publisher::new(node),
             seed,
-            kills_daemons,
+            mode,
             deadline: Instant::now() + duration,
             identity: Mutex::new(node.partner_ca.issue_pem(Some(CLIENT_ID), None).combined()),
-            received: Mutex::default(),
+            journal: Mutex::default(),
+            deliveries: Mutex::default(),
+            collected_ms: AtomicU64::new(0),
         }
     }
 
@@ -72,20 +81,31 @@ impl<'a> ChaosContext<'a> {
         Ok(())
     }
 
-    /// Collects the request paths that the app of `workload` has received so far.
+    /// Returns the results that have not been checked.
+    pub(super) fn journal(&self) -> MutexGuard<'_, Journal> {
+        self.journal.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Collects the requests that the app of `workload` has received. Call it once, before that app stops.
     pub(super) fn collect_app_requests(&self, workload: Workload) -> anyhow::Result<()> {
-        let paths = request_paths(&self.node.guest(workload).requests()?);
-        self.received().extend(paths);
+        let started_ms = now_ms();
+        let requests = self.node.guest(workload).requests()?;
+        let deliveries: Vec<Delivery> = serde_json::from_value(requests.into())?;
+
+        self.deliveries.lock().unwrap_or_else(PoisonError::into_inner).extend(deliveries);
+        if workload.id == A.id {
+            self.collected_ms.store(started_ms, Ordering::Release);
+        }
         Ok(())
     }
 
-    /// Returns the request paths collected so far.
-    pub(super) fn received(&self) -> MutexGuard<'_, BTreeSet<String>> {
-        self.received.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Removes and returns the requests that have been collected.
+    pub(super) fn take_deliveries(&self) -> Vec<Delivery> {
+        std::mem::take(&mut self.deliveries.lock().unwrap_or_else(PoisonError::into_inner))
     }
-}
 
-/// Returns the paths of the recorded requests.
-pub(super) fn request_paths(records: &[Value]) -> BTreeSet<String> {
-    records.iter().filter_map(|record| record["target"].as_str().map(str::to_owned)).collect()
+    /// Returns the time up to which the requests to service-a have been collected.
+    pub(super) fn collected_ms(&self) -> u64 {
+        self.collected_ms.load(Ordering::Acquire)
+    }
 }

@@ -15,7 +15,7 @@ use fastrand::Rng;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::context::ChaosContext;
+use super::context::{ChaosContext, Mode};
 use super::history::FaultKind;
 use super::resources;
 use crate::lab::files::{A, Workload, X};
@@ -30,14 +30,22 @@ const BOOT_TIMEOUT: Duration = Duration::from_secs(120);
 const SMALL_DISK_SLOT: usize = 1;
 /// Delay before each fault.
 const PAUSE_MS: RangeInclusive<u64> = 300..=2000;
-/// Delay before each full disk if that is the injector's only fault. The supervisor would otherwise rarely be ready.
-const DISK_PAUSE_MS: RangeInclusive<u64> = 5_000..=20_000;
+/// The same delay in a soak run. A failure proves more if most calls meet no fault that would explain it.
+const SOAK_PAUSE_MS: RangeInclusive<u64> = 1_000..=8_000;
+/// Delay before each full disk in a soak run, where that is the injector's only fault, and affects every client.
+const DISK_PAUSE_MS: RangeInclusive<u64> = 30_000..=90_000;
 
 /// The timing of one injector.
 struct Schedule {
     /// Gives the injector its own random sequence.
     stream: u64,
     pause_ms: RangeInclusive<u64>,
+}
+
+impl Schedule {
+    fn new(stream: u64, mode: Mode) -> Self {
+        Self { stream, pause_ms: if mode == Mode::Soak { SOAK_PAUSE_MS } else { PAUSE_MS } }
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -54,7 +62,7 @@ pub(super) fn inject_supervisor_faults(
 ) -> anyhow::Result<()> {
     let mut faults = vec![SupervisorFault::FillDisk];
     let mut schedule = Schedule { stream: 0, pause_ms: DISK_PAUSE_MS };
-    if context.kills_daemons {
+    if context.mode == Mode::Kill {
         faults.extend([SupervisorFault::Kill(0), SupervisorFault::Kill(1), SupervisorFault::KillBoth]);
         schedule.pause_ms = PAUSE_MS;
     }
@@ -76,17 +84,21 @@ pub(super) fn inject_supervisor_faults(
         SupervisorFault::FillDisk => {
             let filler = instances[SMALL_DISK_SLOT].dir.join("fill");
             let duration = millis(rng, 300..=2000);
-            context.history.record(FaultKind::Other, format!("fill the disk of supervisor {SMALL_DISK_SLOT}"), || {
-                fill_disk(&filler)?;
-                sleep(duration);
-                fs::remove_file(&filler)?;
+            context.history.record(
+                FaultKind::FullDisk,
+                format!("fill the disk of supervisor {SMALL_DISK_SLOT}"),
+                || {
+                    fill_disk(&filler)?;
+                    sleep(duration);
+                    fs::remove_file(&filler)?;
 
-                // Unwritten audit records are buffered until the disk has space. A kill before they are flushed would
-                // lose them.
-                wait_for("the audit log is writable again", WAIT_TIMEOUT, || {
-                    resources::admin_query(context.node, SMALL_DISK_SLOT, "ready").map(drop)
-                })
-            })
+                    // Unwritten audit records are buffered until the disk has space. A kill before they are flushed would
+                    // lose them.
+                    wait_for("the audit log is writable again", WAIT_TIMEOUT, || {
+                        resources::admin_query(context.node, SMALL_DISK_SLOT, "ready").map(drop)
+                    })
+                },
+            )
         }
     })
 }
@@ -147,11 +159,11 @@ pub(super) fn inject_guest_faults(context: &ChaosContext<'_>) -> anyhow::Result<
         GuestFault::SlowLink(X),
         GuestFault::ExternalLinkDown,
     ];
-    if context.kills_daemons {
+    if context.mode == Mode::Kill {
         faults.push(GuestFault::KillAgent);
     }
 
-    let schedule = Schedule { stream: 1, pause_ms: PAUSE_MS };
+    let schedule = Schedule::new(1, context.mode);
     inject_until_deadline(context, &schedule, &mut faults, |fault, rng| match fault {
         GuestFault::Restart(workload) => {
             if workload.id == A.id {
@@ -173,9 +185,11 @@ pub(super) fn inject_guest_faults(context: &ChaosContext<'_>) -> anyhow::Result<
         }
         GuestFault::StallLink(workload) => {
             let duration = millis(rng, 200..=2000);
-            context.history.record(FaultKind::Other, format!("stall the link of {}", workload.pod), || {
-                suspend(muxer_pid(node, workload)?, duration)
-            })
+            context.history.record(
+                FaultKind::StalledLink(workload.pod),
+                format!("stall the link of {}", workload.pod),
+                || suspend(muxer_pid(node, workload)?, duration),
+            )
         }
         GuestFault::SlowLink(workload) => {
             let interval = millis(rng, 20..=80);
@@ -190,7 +204,7 @@ pub(super) fn inject_guest_faults(context: &ChaosContext<'_>) -> anyhow::Result<
         }
         GuestFault::ExternalLinkDown => {
             let duration = millis(rng, 200..=1500);
-            context.history.record(FaultKind::Other, "take the external link down".to_owned(), || {
+            context.history.record(FaultKind::LinkDown, "take the external link down".to_owned(), || {
                 node.net.set_outside_link(false)?;
                 sleep(duration);
                 node.net.set_outside_link(true)
@@ -238,17 +252,18 @@ pub(super) fn inject_trust_faults(context: &ChaosContext<'_>) -> anyhow::Result<
         TrustFault::RevokeRule("partner-to-a"),
         TrustFault::RevokeRule("x-to-a"),
         TrustFault::RevokeRule("x-to-stub"),
+        TrustFault::RevokeRule("a-to-stub"),
         TrustFault::RevokeRule("x-to-db"),
         TrustFault::Publish,
         TrustFault::RotateWorkloads,
         TrustFault::RotateClients,
     ];
 
-    let schedule = Schedule { stream: 2, pause_ms: PAUSE_MS };
+    let schedule = Schedule::new(2, context.mode);
     inject_until_deadline(context, &schedule, &mut faults, |fault, rng| match fault {
         TrustFault::RevokeRule(rule) => {
             let duration = millis(rng, 500..=2500);
-            context.history.record(FaultKind::Other, format!("revoke rule {rule}"), || {
+            context.history.record(FaultKind::Revocation(rule), format!("revoke rule {rule}"), || {
                 context.publisher.set_revoked(Some(rule))?;
                 sleep(duration);
                 context.publisher.set_revoked(None)
@@ -258,14 +273,14 @@ pub(super) fn inject_trust_faults(context: &ChaosContext<'_>) -> anyhow::Result<
             .history
             .record(FaultKind::Other, "publish a new bundle".to_owned(), || context.publisher.republish()),
         TrustFault::RotateWorkloads => {
-            context.history.record(FaultKind::Rotation, "rotate workload SVIDs to a new CA".to_owned(), || {
+            context.history.record(FaultKind::SvidRotation, "rotate workload SVIDs to a new CA".to_owned(), || {
                 context.svids()?.rotate();
                 Ok(())
             })
         }
         TrustFault::RotateClients => {
             let description = "rotate the external client identity to a new CA".to_owned();
-            context.history.record(FaultKind::Other, description, || context.rotate_client_ca())
+            context.history.record(FaultKind::ClientRotation, description, || context.rotate_client_ca())
         }
     })
 }
@@ -281,7 +296,8 @@ fn inject_until_deadline<T: Copy>(
     loop {
         rng.shuffle(faults);
         for fault in &*faults {
-            sleep(millis(&mut rng, schedule.pause_ms.clone()));
+            let pause = millis(&mut rng, schedule.pause_ms.clone());
+            sleep(pause.min(context.deadline.saturating_duration_since(Instant::now())));
             if Instant::now() >= context.deadline {
                 return Ok(());
             }

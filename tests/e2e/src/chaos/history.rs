@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 const CONTEXT_BEFORE_MS: u64 = 8_000;
 const CONTEXT_AFTER_MS: u64 = 2_000;
 const RECENT_MS: u64 = 180_000;
+/// The end of a fault that is still in progress.
+const IN_PROGRESS: u64 = u64::MAX;
 
 /// A time interval, in milliseconds since the Unix epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,25 +29,40 @@ impl TimeSpan {
 
     /// Extends the end of the interval by `extra_ms`.
     pub(super) fn extended_by(self, extra_ms: u64) -> Self {
-        Self { end_ms: self.end_ms + extra_ms, ..self }
+        Self { end_ms: self.end_ms.saturating_add(extra_ms), ..self }
     }
 
-    fn overlaps(self, other: Self) -> bool {
+    /// Moves the start of the interval back by `extra_ms`.
+    pub(super) fn preceded_by(self, extra_ms: u64) -> Self {
+        Self { start_ms: self.start_ms.saturating_sub(extra_ms), ..self }
+    }
+
+    pub(super) fn overlaps(self, other: Self) -> bool {
         self.start_ms <= other.end_ms && other.start_ms <= self.end_ms
     }
 }
 
-/// The categories of faults. The first two can excuse a missing record or result.
+/// The categories of faults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FaultKind {
     /// The supervisor in this slot was killed.
     Kill(usize),
     /// The named pod was restarted.
     Restart(&'static str),
+    /// The link of the named pod carried nothing.
+    StalledLink(&'static str),
+    /// The external clients could not reach the node.
+    LinkDown,
+    /// One supervisor could not write its audit log.
+    FullDisk,
+    /// The rule with this ID was missing from the bundle.
+    Revocation(&'static str),
+    /// All workloads got SVIDs from a new CA, and the previous one is no longer trusted.
+    SvidRotation,
+    /// Likewise, for the certificate of the external clients.
+    ClientRotation,
     /// A short-lived workload was started.
     NewPod,
-    /// All workloads got SVIDs from a new CA.
-    Rotation,
     Other,
 }
 
@@ -62,10 +79,16 @@ pub struct FaultCounts {
     pub svid_rotations: usize,
 }
 
+/// One injected fault.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Fault {
+    pub(super) kind: FaultKind,
+    pub(super) span: TimeSpan,
+}
+
 struct Event {
-    kind: FaultKind,
+    fault: Fault,
     description: String,
-    span: TimeSpan,
 }
 
 pub(super) struct FaultHistory {
@@ -85,49 +108,60 @@ impl FaultHistory {
         description: String,
         action: impl FnOnce() -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        let start_ms = now_ms();
-        let result = action().with_context(|| description.clone());
-        self.events().push(Event { kind, description, span: TimeSpan::since(start_ms) });
+        let fault = Fault { kind, span: TimeSpan { start_ms: now_ms(), end_ms: IN_PROGRESS } };
+
+        let mut events = self.events();
+        let index = events.len();
+        events.push(Event { fault, description: description.clone() });
+        drop(events);
+
+        let result = action().context(description);
+        self.events()[index].fault.span.end_ms = now_ms();
         result
+    }
+
+    /// Returns the faults that overlap `span`.
+    pub(super) fn during(&self, span: TimeSpan) -> Vec<Fault> {
+        self.events().iter().map(|event| event.fault).filter(|fault| fault.span.overlaps(span)).collect()
     }
 
     /// Returns whether the supervisor in `slot`, or any if `None`, was killed during `span`.
     pub(super) fn has_kill(&self, slot: Option<usize>, span: TimeSpan) -> bool {
         let is_match = |kind| matches!(kind, FaultKind::Kill(killed) if slot.is_none_or(|slot| slot == killed));
-        self.events().iter().any(|event| is_match(event.kind) && event.span.overlaps(span))
+        self.during(span).iter().any(|fault| is_match(fault.kind))
     }
 
     /// Returns whether `pod` was restarted during `span`.
-    pub(super) fn has_restart(&self, pod: &str, span: TimeSpan) -> bool {
-        let is_match = |kind| matches!(kind, FaultKind::Restart(restarted) if restarted == pod);
-        self.events().iter().any(|event| is_match(event.kind) && event.span.overlaps(span))
+    pub(super) fn has_restart(&self, pod: &'static str, span: TimeSpan) -> bool {
+        self.during(span).iter().any(|fault| fault.kind == FaultKind::Restart(pod))
     }
 
     /// Counts the faults by category.
     pub(super) fn count(&self) -> FaultCounts {
         let mut counts = FaultCounts::default();
         for event in self.events().iter() {
-            match event.kind {
+            match event.fault.kind {
                 FaultKind::Kill(_) => counts.supervisor_kills += 1,
                 FaultKind::Restart(_) => counts.pod_restarts += 1,
                 FaultKind::NewPod => counts.new_pods += 1,
-                FaultKind::Rotation => counts.svid_rotations += 1,
-                FaultKind::Other => {}
+                FaultKind::SvidRotation => counts.svid_rotations += 1,
+                _ => {}
             }
         }
         counts
     }
 
-    /// Formats the events around `span` for a failure report.
-    pub(super) fn format_around(&self, span: TimeSpan) -> String {
-        let window = TimeSpan {
-            start_ms: span.start_ms.saturating_sub(CONTEXT_BEFORE_MS),
-            end_ms: span.end_ms + CONTEXT_AFTER_MS,
-        };
+    /// Describes a problem, with the faults that were injected around the same time.
+    pub(super) fn annotate(&self, problem: &str, span: TimeSpan) -> String {
+        format!("{problem}\n{}", self.format_around(span))
+    }
+
+    fn format_around(&self, span: TimeSpan) -> String {
+        let window = span.preceded_by(CONTEXT_BEFORE_MS).extended_by(CONTEXT_AFTER_MS);
 
         let mut text = format!("  at {}", self.format_span(span));
-        for event in self.events().iter().filter(|event| event.span.overlaps(window)) {
-            let _ = write!(text, "\n    {}: {}", self.format_span(event.span), event.description);
+        for event in self.events().iter().filter(|event| event.fault.span.overlaps(window)) {
+            let _ = write!(text, "\n    {}: {}", self.format_span(event.fault.span), event.description);
         }
 
         text
@@ -139,7 +173,7 @@ impl FaultHistory {
     }
 
     fn format_span(&self, span: TimeSpan) -> String {
-        let seconds = |time_ms: u64| time_ms.saturating_sub(self.started_ms) as f64 / 1000.0;
+        let seconds = |time_ms: u64| time_ms.min(now_ms()).saturating_sub(self.started_ms) as f64 / 1000.0;
         format!("{:.2} to {:.2} s", seconds(span.start_ms), seconds(span.end_ms))
     }
 

@@ -2,19 +2,20 @@
 //!
 //! External clients and apps in guests send requests continuously and never retry. Meanwhile, on a schedule derived
 //! from a seed, supervisors and the node agent are killed, pods come, go and restart, links are cut or slowed, rules and
-//! identities change, and a disk fills up. Afterwards the clients' journal, the audit logs and the upstreams' records
-//! must agree, and the node must have leaked no resources.
+//! identities change, and a disk fills up. The clients' journal, the audit logs and the upstreams' records must agree,
+//! and afterwards the node must have leaked no resources.
 //!
-//! A kill also frees whatever a daemon has leaked, and excuses missing records. A soak run therefore kills none, and
-//! samples their resource usage instead.
+//! A kill also frees whatever a daemon has leaked, and excuses missing records. A soak run therefore kills none. It
+//! sends a heavy load, needs a cause for every failed call, and samples the daemons' resource usage.
 //!
 //! ```text
 //! injectors -- faults --> node <-- requests -- clients
 //!     |                    |                      |
 //!  history          logs, upstreams            journal
-//!     \--------------------+-------> checker <----/
+//!     \--------------------+-------> verifier <---/
 //! ```
 
+mod causes;
 mod churn;
 mod clients;
 mod context;
@@ -22,12 +23,15 @@ mod faults;
 mod history;
 mod invariants;
 mod logs;
+mod outcomes;
 mod publisher;
 mod report;
 mod resources;
+mod traffic;
 mod trends;
+mod verifier;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant};
@@ -35,21 +39,21 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, anyhow};
 use nix::mount::{MsFlags, mount};
 
-pub use self::clients::RequestCounts;
-use self::clients::{CLIENTS, Journal};
-use self::context::{ChaosContext, request_paths};
+pub use self::causes::Cause;
+use self::clients::{CLIENTS, STREAM_ROUTES};
+use self::context::{ChaosContext, Mode};
 pub use self::history::FaultCounts;
 use self::history::FaultHistory;
-use self::invariants::InvariantChecker;
-use self::logs::AuditLogs;
 use self::publisher::Publisher;
-pub use self::report::Report;
+use self::report::Findings;
+pub use self::report::{AuditCounts, CallCounts, Criterion, Problems, Report};
 use self::resources::ResourceSnapshot;
-use self::trends::Process;
-pub use self::trends::{Daemon, Resource, Trend, plot};
+pub use self::trends::TrendSummary;
+use self::trends::{Process, Trend};
+use self::verifier::Verifier;
 use crate::lab::artifacts::{Artifacts, GuestKind};
 use crate::lab::deployment::Deployment;
-use crate::lab::files::A;
+use crate::lab::files::{A, WORKLOADS};
 use crate::lab::identities::Issuer;
 use crate::lab::instance::SupervisorInstance;
 use crate::lab::isolate::{self, Role};
@@ -58,11 +62,11 @@ use crate::lab::node::{LabNode, NodeOptions, step};
 /// Time allowed for logs to be flushed and connections to close. Pooled ones stay open for a minute.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Size of one instance's disk: above the 64 MiB of free space that the audit log requires, yet small enough to fill in
-/// memory.
-const SMALL_DISK_KIB: u64 = 160 * 1024;
-/// Additional space for the audit log, for each second of the run.
-const LOG_KIB_PER_SECOND: u64 = 100;
+/// Size of one instance's disk: enough for the logs that have not been checked and the 64 MiB that must stay free, yet
+/// small enough to fill in memory.
+const SMALL_DISK_MIB: u64 = 512;
+/// Each endpoint's audit budget. It is the default on a disk with 200 GB free; that of the small disk would throttle.
+const AUDIT_BYTES_PER_HOUR: i64 = 10_000_000_000;
 
 /// Arguments of `nova-scenario chaos`.
 #[derive(clap::Args)]
@@ -73,15 +77,22 @@ pub struct Args {
     /// Duration of fault injection, in seconds
     #[arg(long, default_value_t = 180)]
     seconds: u64,
-    /// Kill no daemon, and sample their memory, descriptors and tasks
+    /// Send a heavy load, kill no daemon, and sample their resource usage
     #[arg(long)]
     soak: bool,
+    /// Directory for the plot of a soak run, and for the logs around each problem
+    #[arg(long, value_name = "DIR")]
+    out: Option<PathBuf>,
 }
 
-/// The data that the threads of a run collected.
-struct Observations {
-    journal: Journal,
-    trends: Vec<Trend>,
+/// The inputs of a run.
+struct Plan<'a> {
+    args: &'a Args,
+    seed: u64,
+    /// The resources of the idle node.
+    baseline: ResourceSnapshot,
+    /// The daemons whose resource usage is sampled.
+    sampled: Vec<Process>,
 }
 
 /// Runs the chaos test in fresh namespaces and prints the report as JSON.
@@ -96,18 +107,24 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
 
     let stage = Artifacts::from_env()?;
     let seed = args.seed.unwrap_or_else(|| fastrand::u32(..).into());
-    eprintln!("seed {seed}: set NOVA_CHAOS_SEED={seed} to reproduce this run");
-    mount_small_disk(&run_dir.join("node-b"), SMALL_DISK_KIB + args.seconds * LOG_KIB_PER_SECOND)?;
+    eprintln!("seed {seed}");
+
+    mount_small_disk(&run_dir.join("node-b"))?;
+
+    let mut deployment = Deployment::standard(GuestKind::Process)?;
+    deployment.endpoints = publisher::with_short_drain(&deployment.endpoints);
+    deployment.audit_bytes_per_hour = Some(AUDIT_BYTES_PER_HOUR);
+
     let programs = [stage.binary("nova-supervisor"), stage.binary("nova-supervisor")];
     let setup = NodeOptions {
         kind: GuestKind::Process,
-        deployment: Deployment::standard(GuestKind::Process)?,
+        deployment,
         issuer: Issuer::Files,
         programs: &programs,
         keep_guests: true,
     };
     let mut node = LabNode::start(&stage, &setup, &run_dir)?;
-    let result = run_scenario(&mut node, &programs[0], seed, args);
+    let result = run_scenario(&mut node, seed, args);
 
     if result.is_err() {
         eprintln!("{}", node.log_tails());
@@ -117,57 +134,88 @@ pub fn run(args: &Args) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn run_scenario(node: &mut LabNode, supervisor: &Path, seed: u64, args: &Args) -> anyhow::Result<Report> {
+fn run_scenario(node: &mut LabNode, seed: u64, args: &Args) -> anyhow::Result<Report> {
     Publisher::new(node).republish()?;
     let baseline = step("record idle resource usage", || ResourceSnapshot::baseline(node))?;
-    let history = FaultHistory::new();
     let sampled = if args.soak { trends::processes(node)? } else { Vec::new() };
 
     // The supervisor fault injector needs exclusive access to the instances, while all other threads share the node.
     let mut supervisors = std::mem::take(&mut node.supervisors);
-    let context = ChaosContext::new(node, &history, seed, Duration::from_secs(args.seconds), !args.soak);
-    let result = step("inject faults under load", || run_under_faults(&context, &mut supervisors, &sampled));
-    let mut app_targets = std::mem::take(&mut *context.received());
-    let bundles = context.publisher.bundle_count();
-    node.supervisors = supervisors;
+    let result = run_and_check(node, &mut supervisors, &Plan { args, seed, baseline, sampled });
 
-    let Observations { journal, trends } =
-        result.with_context(|| format!("seed {seed}, fault history:\n{}", history.format_recent()))?;
-    step("wait for recovery", || node.wait_until_serving())?;
-    if !args.soak {
-        resources::remove_dead_sockets(node)?;
+    node.supervisors = supervisors;
+    result
+}
+
+fn run_and_check(node: &LabNode, supervisors: &mut [SupervisorInstance], plan: &Plan<'_>) -> anyhow::Result<Report> {
+    let Plan { args, seed, .. } = *plan;
+    let mode = if args.soak { Mode::Soak } else { Mode::Kill };
+
+    let history = FaultHistory::new();
+    let context = ChaosContext::new(node, &history, seed, Duration::from_secs(args.seconds), mode);
+    let mut verifier = Verifier::new(&context, supervisors, args.out.clone())?;
+
+    let result = step("inject faults under load", || run_faults(&context, supervisors, &mut verifier, &plan.sampled));
+    if result.is_err() {
+        verifier.keep_logs("aborted")?;
+    }
+    let trends = result.with_context(|| format!("seed {seed}, fault history:\n{}", history.format_recent()))?;
+
+    if let Some(dir) = args.out.as_ref().filter(|_| args.soak) {
+        std::fs::write(dir.join("plot.svg"), trends::plot(&trends)?).context("failed to save the plot")?;
     }
 
-    app_targets.extend(request_paths(&node.guest(A).requests()?));
-    let checker = InvariantChecker {
-        journal: &journal,
-        history: &history,
-        app_paths: app_targets,
-        stub_paths: request_paths(&node.external.records("stripe")?),
+    step("wait for recovery", || recover(&context, supervisors))?;
+    let leaks = step("wait until the node is idle", || find_leaks(node, supervisors, &plan.baseline))?;
+    let findings = step("check the last calls", || wait_until_settled(|| verifier.check_rest(), has_all_records))?;
+
+    let mut criteria = findings.criteria(leaks);
+    if args.soak {
+        criteria.extend(findings.soak_criteria(args.seconds, &trends));
+    }
+
+    let report = Report {
+        seed,
+        seconds: args.seconds,
+        calls: findings.calls,
+        faults: history.count(),
+        bundles: context.publisher.bundle_count(),
+        audit: verifier.audit,
+        trends: trends.iter().map(Trend::summary).collect(),
+        criteria,
     };
 
-    step("check invariants", || {
-        Ok(Report {
-            seed,
-            seconds: args.seconds,
-            requests: journal.count_requests(),
-            faults: history.count(),
-            bundles,
-            trends,
-            outcomes: checker.check_outcomes(),
-            records: wait_until_settled(|| {
-                Ok([checker.check_records(&AuditLogs::read(node)?), AuditLogs::verify_chains(node, supervisor)]
-                    .concat())
-            })?,
-            agreement: wait_until_settled(|| Ok(checker.check_agreement(&AuditLogs::read(node)?)))?,
-            leaks: find_leaks(node, &baseline)?,
-        })
-    })
+    if !report.has_passed() {
+        verifier.keep_logs("end")?;
+    }
+    Ok(report)
+}
+
+/// Waits until every permanent pod serves, and collects what the last faults have left.
+fn recover(context: &ChaosContext<'_>, supervisors: &mut [SupervisorInstance]) -> anyhow::Result<()> {
+    supervisors.iter_mut().try_for_each(SupervisorInstance::check_alive)?;
+    for workload in WORKLOADS {
+        faults::wait_until_serving(context.node, workload)?;
+    }
+
+    if context.mode == Mode::Kill {
+        resources::remove_dead_sockets(context.node)?;
+    }
+    context.collect_app_requests(A)
+}
+
+fn has_all_records(findings: &Findings) -> bool {
+    findings.records.count == 0 && findings.agreement.count == 0
 }
 
 /// Describes what the idle node holds beyond `baseline`.
-fn find_leaks(node: &LabNode, baseline: &ResourceSnapshot) -> anyhow::Result<Vec<String>> {
-    let mut leaks = wait_until_settled(|| Ok(ResourceSnapshot::capture(node)?.leaks_since(baseline)))?;
+fn find_leaks(
+    node: &LabNode,
+    supervisors: &[SupervisorInstance],
+    baseline: &ResourceSnapshot,
+) -> anyhow::Result<Vec<String>> {
+    let compare = || Ok(ResourceSnapshot::capture(node, supervisors)?.leaks_since(baseline));
+    let mut leaks = wait_until_settled(compare, Vec::is_empty)?;
 
     // A count does not say which socket is left, and a rare leak takes an hour to repeat.
     if let Some(last) = leaks.last_mut() {
@@ -178,60 +226,59 @@ fn find_leaks(node: &LabNode, baseline: &ResourceSnapshot) -> anyhow::Result<Vec
     Ok(leaks)
 }
 
-/// Runs the fault injectors and the clients until the deadline.
-fn run_under_faults(
+/// Runs the fault injectors, the clients and the verifier until the deadline, and returns the samples.
+fn run_faults(
     context: &ChaosContext<'_>,
     supervisors: &mut [SupervisorInstance],
+    verifier: &mut Verifier<'_>,
     sampled: &[Process],
-) -> anyhow::Result<Observations> {
+) -> anyhow::Result<Vec<Trend>> {
     std::thread::scope(|scope| {
-        let injectors = [
-            scope.spawn(move || faults::inject_supervisor_faults(context, supervisors)),
-            scope.spawn(move || faults::inject_guest_faults(context)),
-            scope.spawn(move || faults::inject_trust_faults(context)),
+        let mut threads = vec![
+            scope.spawn(move || report_error(faults::inject_supervisor_faults(context, supervisors))),
+            scope.spawn(move || report_error(faults::inject_guest_faults(context))),
+            scope.spawn(move || report_error(faults::inject_trust_faults(context))),
+            scope.spawn(move || report_error(churn::run_jobs(context))),
+            scope.spawn(move || report_error(verifier.run())),
         ];
 
-        let sampler = scope.spawn(move || trends::sample(context, sampled));
-        let jobs = scope.spawn(move || churn::run_jobs(context));
-        let request_threads = CLIENTS.map(|client| scope.spawn(move || clients::run_requests(context, client)));
-        let stream_threads = [false, true].map(|is_app| scope.spawn(move || clients::run_streams(context, is_app)));
-        let mut journal = Journal::default();
+        threads.extend(CLIENTS.map(|client| scope.spawn(move || report_error(traffic::run_requests(context, client)))));
+        threads
+            .extend(STREAM_ROUTES.map(|route| scope.spawn(move || report_error(traffic::run_streams(context, route)))));
+        let sampler = scope.spawn(move || report_error(trends::sample(context, sampled)));
 
-        for injector in injectors {
-            join(injector)?;
-        }
-
-        for rounds in request_threads.into_iter().chain([jobs]) {
-            journal.rounds.extend(join(rounds)?);
-        }
-
-        for streams in stream_threads {
-            journal.streams.extend(join(streams)?);
-        }
-
-        Ok(Observations { journal, trends: join(sampler)? })
+        threads.into_iter().try_for_each(join)?;
+        join(sampler)
     })
+}
+
+/// Prints the error of a thread at once, because the others may run for hours before it is joined.
+fn report_error<T>(result: anyhow::Result<T>) -> anyhow::Result<T> {
+    result.inspect_err(|error| eprintln!("\nthe run will fail: {error:#}"))
 }
 
 fn join<T>(thread: ScopedJoinHandle<'_, anyhow::Result<T>>) -> anyhow::Result<T> {
     thread.join().map_err(|_| anyhow!("chaos thread panicked"))?
 }
 
-/// Polls `check` until it reports no problems or [`SETTLE_TIMEOUT`] elapses, and returns its last result.
-fn wait_until_settled(mut check: impl FnMut() -> anyhow::Result<Vec<String>>) -> anyhow::Result<Vec<String>> {
+/// Polls `check` until its result `is_settled` or [`SETTLE_TIMEOUT`] elapses, and returns its last result.
+fn wait_until_settled<T>(
+    mut check: impl FnMut() -> anyhow::Result<T>,
+    is_settled: impl Fn(&T) -> bool,
+) -> anyhow::Result<T> {
     let start = Instant::now();
     loop {
-        let problems = check()?;
-        if problems.is_empty() || start.elapsed() > SETTLE_TIMEOUT {
-            return Ok(problems);
+        let result = check()?;
+        if is_settled(&result) || start.elapsed() > SETTLE_TIMEOUT {
+            return Ok(result);
         }
         std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn mount_small_disk(dir: &Path, size_kib: u64) -> anyhow::Result<()> {
+fn mount_small_disk(dir: &Path) -> anyhow::Result<()> {
     std::fs::create_dir(dir)?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    let options = format!("size={size_kib}k,mode=0755");
+    let options = format!("size={SMALL_DISK_MIB}m,mode=0755");
     mount(Some("tmpfs"), dir, Some("tmpfs"), flags, Some(options.as_str())).context("failed to mount tmpfs")
 }

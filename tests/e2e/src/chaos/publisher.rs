@@ -3,18 +3,28 @@
 use std::fs;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use nova_programs::now_ms;
 use nova_testkit::pki::Ca;
 
 use crate::lab::files::{self, RULES, Workload};
 use crate::lab::node::LabNode;
 
-/// An addition to the lab's rules that lets an app reach an external host on arbitrarily many paths.
+/// An addition to the lab's rules that lets two apps reach an external host on arbitrarily many paths.
 const EXTRA_RULES: &str = r#"  - id: x-to-stub
     tenant: t
     from: { workload: x }
     to: { external: api.stripe.com, port: 443, ca: stripe-ca, addresses: [10.64.99.80/32] }
     http: { methods: [GET], paths: ["/v1/orders/**"] }
+  - id: a-to-stub
+    tenant: t
+    from: { workload: service-a }
+    to: { external: api.stripe.com, port: 443, ca: stripe-ca, addresses: [10.64.99.80/32] }
+    http: { methods: [GET], paths: ["/v1/orders/**"] }
+    credential: stripe
 "#;
+/// The requests that the lab's rule `partner-to-a` allows, and the same with uploads and gRPC calls.
+const PARTNER_READS: &str = r#"[GET], paths: ["/v1/orders/**"]"#;
+const PARTNER_WRITES: &str = r#"[GET, POST], paths: ["/v1/orders/**"]"#;
 /// The rules of a short-lived workload, whose ID replaces `JOB`.
 const JOB_RULES: &str = r#"  - id: JOB-to-a
     tenant: t
@@ -48,6 +58,8 @@ struct State {
     /// The short-lived workload that is placed on the node.
     job: Option<Workload>,
     bundle_count: usize,
+    /// The time at which the last bundle was started. `nova-policy` uses the time as the serial.
+    published_ms: u64,
 }
 
 impl<'a> Publisher<'a> {
@@ -85,7 +97,7 @@ impl<'a> Publisher<'a> {
         // The node agent must not see a partial file.
         let path = self.node.run_dir.join("node/placements.yaml");
         let temporary = path.with_extension("new");
-        fs::write(&temporary, placements)?;
+        fs::write(&temporary, with_short_drain(&placements))?;
         fs::rename(temporary, path)?;
 
         self.publish(&mut state)
@@ -96,18 +108,30 @@ impl<'a> Publisher<'a> {
         self.state().bundle_count
     }
 
+    /// Returns a serial that the last bundle has reached, and no earlier one.
+    pub(super) fn serial(&self) -> u64 {
+        self.state().published_ms
+    }
+
     fn publish(&self, state: &mut State) -> anyhow::Result<()> {
-        let mut all = format!("{RULES}{EXTRA_RULES}");
+        let mut all = RULES.replace(PARTNER_READS, PARTNER_WRITES) + EXTRA_RULES;
         all.extend(state.job.map(|job| JOB_RULES.replace("JOB", job.id)));
 
         let is_retained = |rule: &&str| state.revoked.is_none_or(|id| rule.lines().next() != Some(id));
         let rules: Vec<_> = all.split(RULE_PREFIX).filter(is_retained).collect();
 
         state.bundle_count += 1;
+        state.published_ms = now_ms();
         self.node.publish_rules(&rules.join(RULE_PREFIX))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Shortens the drain timeout of the lab's endpoints. An app that never stops calling uses all of it, and meanwhile its
+/// restart would explain any failure.
+pub(super) fn with_short_drain(endpoints: &str) -> String {
+    endpoints.replace("drain_timeout_ms: 30000", "drain_timeout_ms: 3000")
 }

@@ -13,6 +13,7 @@ use anyhow::{Context, ensure};
 use serde_json::Value;
 
 use crate::lab::files::WORKLOADS;
+use crate::lab::instance::SupervisorInstance;
 use crate::lab::node::LabNode;
 use crate::lab::spawn::{command, run};
 use crate::lab::wait_for;
@@ -50,7 +51,7 @@ impl ResourceSnapshot {
         let start = Instant::now();
         let mut samples = Vec::new();
         while start.elapsed() < BASELINE_DURATION {
-            samples.push(Self::capture(node)?);
+            samples.push(Self::capture(node, &node.supervisors)?);
             std::thread::sleep(SAMPLE_INTERVAL);
         }
 
@@ -67,9 +68,9 @@ impl ResourceSnapshot {
     }
 
     /// Samples the current resource counts.
-    pub(super) fn capture(node: &LabNode) -> anyhow::Result<Self> {
+    pub(super) fn capture(node: &LabNode, supervisors: &[SupervisorInstance]) -> anyhow::Result<Self> {
         let mut snapshot = Self::default();
-        for (slot, instance) in node.supervisors.iter().enumerate() {
+        for (slot, instance) in supervisors.iter().enumerate() {
             let pid = instance.pid().context("supervisor is not running")?;
             snapshot.add_descriptors(pid)?;
             snapshot.add_connections(node, slot)?;

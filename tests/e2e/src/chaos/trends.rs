@@ -20,9 +20,8 @@ const SAMPLES_PER_MINUTE: usize = 60 / SAMPLE_INTERVAL.as_secs() as usize;
 const MAX_GROWTH: f64 = 0.1;
 
 /// A process that runs for the whole test.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Daemon {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Daemon {
     /// The supervisor in slot 0.
     FirstSupervisor,
     /// The supervisor in slot 1, whose disk fills up.
@@ -32,9 +31,8 @@ pub enum Daemon {
 }
 
 /// A resource that a daemon could leak.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Resource {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Resource {
     /// Resident anonymous memory, in MiB.
     Memory,
     /// Open file descriptors.
@@ -44,14 +42,21 @@ pub enum Resource {
 }
 
 /// One daemon's use of one resource over the run.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Trend {
-    /// The process.
-    pub daemon: Daemon,
-    /// The resource.
-    pub resource: Resource,
+#[derive(Debug)]
+pub(super) struct Trend {
+    daemon: Daemon,
+    resource: Resource,
     /// One value for every five seconds.
-    pub samples: Vec<f64>,
+    samples: Vec<f64>,
+}
+
+/// The medians of a trend.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct TrendSummary {
+    /// The daemon and the resource.
+    pub name: String,
+    /// The median of each quarter of the run.
+    pub quarters: [f64; 4],
 }
 
 /// A running daemon.
@@ -104,7 +109,7 @@ pub(super) fn sample(context: &ChaosContext<'_>, processes: &[Process]) -> anyho
 ///
 /// # Errors
 /// Fails if the plot cannot be laid out.
-pub fn plot(trends: &[Trend]) -> anyhow::Result<String> {
+pub(super) fn plot(trends: &[Trend]) -> anyhow::Result<String> {
     let mut panels = Vec::new();
     for resource in Resource::ALL {
         let trends = trends.iter().filter(|trend| trend.resource == resource);
@@ -140,7 +145,7 @@ impl Trend {
     ///
     /// A leak grows in every quarter. One small step is accepted, because the blocking pool gains a thread, with a heap
     /// of its own, whenever more admin requests and route changes overlap than before.
-    pub fn levels_off(&self) -> bool {
+    pub(super) fn levels_off(&self) -> bool {
         let second = self.quarter_median(1);
         let third = self.quarter_median(2);
         let fourth = self.quarter_median(3);
@@ -148,6 +153,11 @@ impl Trend {
 
         let has_flat_quarter = third - second <= tolerance || fourth - third <= tolerance;
         has_flat_quarter && fourth - second <= second * MAX_GROWTH
+    }
+
+    pub(super) fn summary(&self) -> TrendSummary {
+        let name = format!("{}, {}", self.daemon.name(), self.resource.name());
+        TrendSummary { name, quarters: [0, 1, 2, 3].map(|index| self.quarter_median(index)) }
     }
 
     /// Returns the median of the quarter with this index, or NaN if it has no sample.
@@ -202,8 +212,8 @@ impl Resource {
 
 impl fmt::Display for Trend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}, {}, by quarter:", self.daemon.name(), self.resource.name())?;
-        (0..4).try_for_each(|index| write!(f, " {:.1}", self.quarter_median(index)))
+        let TrendSummary { name, quarters } = self.summary();
+        write!(f, "{name}, by quarter: {quarters:.1?}")
     }
 }
 

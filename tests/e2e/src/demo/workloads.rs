@@ -22,6 +22,7 @@ pub(super) fn deployment() -> Deployment {
         rules: RULES,
         image_files: Vec::new(),
         record_syscalls: true,
+        audit_bytes_per_hour: None,
     }
 }
 

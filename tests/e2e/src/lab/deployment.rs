@@ -18,6 +18,8 @@ pub struct Deployment {
     pub image_files: Vec<String>,
     /// Whether the syscall supervisor starts in recording mode.
     pub record_syscalls: bool,
+    /// The supervisors' `audit.bytes_per_hour`, unless it is the default.
+    pub audit_bytes_per_hour: Option<i64>,
 }
 
 impl Deployment {
@@ -38,6 +40,7 @@ impl Deployment {
             rules: RULES,
             image_files,
             record_syscalls: false,
+            audit_bytes_per_hour: None,
         })
     }
 }

@@ -72,6 +72,11 @@ impl ExternalServers {
 
     /// Returns the records written so far by `dns`, `stripe` or `tcp-first`.
     pub fn records(&self, server: &str) -> anyhow::Result<Vec<Value>> {
-        files::read_json_lines(&self.records_dir.join(server))
+        files::read_json_lines(&self.records_path(server))
+    }
+
+    /// Returns the file with the records of `server`, one JSON object per line.
+    pub fn records_path(&self, server: &str) -> PathBuf {
+        self.records_dir.join(server)
     }
 }

@@ -40,6 +40,8 @@ pub struct InstanceEnv {
     pub run_as: Option<u32>,
     /// Whether to serve metrics to the whole lab.
     pub serves_metrics: bool,
+    /// The setting `audit.bytes_per_hour`, unless it is the default.
+    pub audit_bytes_per_hour: Option<i64>,
 }
 
 impl SupervisorInstance {
@@ -138,6 +140,10 @@ impl SupervisorInstance {
         if self.env.serves_metrics {
             let listen = format!("{MANAGEMENT_IP}:{METRICS_PORT}");
             config = config.set("metrics.listen", listen).set("metrics.allow_from", ["10.64.0.0/16"]);
+        }
+
+        if let Some(budget) = self.env.audit_bytes_per_hour {
+            config = config.set("audit.bytes_per_hour", budget);
         }
 
         match self.env.run_as {

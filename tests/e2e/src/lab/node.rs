@@ -143,6 +143,7 @@ impl LabNode {
             log_dir,
             run_as: run_as(kind),
             serves_metrics: net.serves_metrics,
+            audit_bytes_per_hour: deployment.audit_bytes_per_hour,
         };
         let mut supervisors = Vec::new();
         for (slot, program) in options.programs.iter().enumerate() {
