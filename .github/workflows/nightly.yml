@@ -89,3 +89,17 @@ jobs:
       - run: cargo xtask lint
       - run: cargo test --workspace --doc --features nova-supervisor/wasm,nova-policy/wasm
       - run: cargo xtask fuzz
+
+  soak:
+    name: Soak
+    runs-on: ubuntu-24.04
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/prepare-container
+      - run: cargo xtask soak

@@ -167,6 +167,15 @@ fn lab(args: &Args, suite: Option<&str>) -> anyhow::Result<ExitCode> {
 
 /// Builds the load generator and the programs that it starts, and prepares `nova-scenario bench`.
 pub(crate) fn lab_command() -> anyhow::Result<Command> {
+    let bins = build_lab()?;
+
+    let mut bench = Command::new(bins.join("nova-scenario"));
+    bench.arg("bench").arg("--bins").arg(&bins).envs(Stage::default().env()?);
+    Ok(bench)
+}
+
+/// Builds the lab with the programs that `cargo xtask install` builds, and returns their directory.
+pub(crate) fn build_lab() -> anyhow::Result<PathBuf> {
     // `nova-e2e` must not enable more features of their dependencies, or these would not be the installed programs.
     let packages = Contents::Basic.packages().into_iter().chain(["nova-e2e"]);
     let mut build = paths::cargo();
@@ -174,10 +183,7 @@ pub(crate) fn lab_command() -> anyhow::Result<Command> {
     build.args(packages.flat_map(|package| ["-p", package]));
     report::build("building nova", &mut build)?;
 
-    let bins = paths::profile_dir(layout::INSTALL_PROFILE)?;
-    let mut bench = Command::new(bins.join("nova-scenario"));
-    bench.arg("bench").arg("--bins").arg(&bins).envs(Stage::default().env()?);
-    Ok(bench)
+    paths::profile_dir(layout::INSTALL_PROFILE)
 }
 
 /// Builds the programs of the other benchmarks and returns their directory. Selecting fewer would change the features

@@ -30,10 +30,15 @@ pub(crate) struct Check {
 
 /// A check that is not a test.
 #[derive(Clone, Copy, Deserialize)]
-#[serde(rename_all = "lowercase")]
+#[serde(rename_all = "kebab-case")]
 pub(crate) enum Tool {
+    /// A short run of every fuzz target.
     Fuzz,
     Bench,
+    /// The saved result of `cargo xtask fuzz --long`.
+    LongFuzz,
+    /// The saved result of `cargo xtask soak`.
+    Soak,
 }
 
 /// One section of the book's list of invariants.

@@ -18,7 +18,9 @@ mod lint;
 mod paths;
 mod policy_wasm;
 mod report;
+mod saved;
 mod setup;
+mod soak;
 mod stage;
 mod sudo;
 mod test;
@@ -58,6 +60,8 @@ enum Command {
     Bench(bench::Args),
     /// Check the security claims and write the evidence report
     Evidence(evidence::Args),
+    /// Inject faults under heavy load for two hours, and save the result
+    Soak(soak::Args),
     /// Render the documentation into target/book
     Book(book::Args),
     /// Run the fuzz targets on the stable compiler
@@ -74,7 +78,12 @@ fn main() -> ExitCode {
     let command = Cli::parse().command;
     if matches!(
         command,
-        Command::Demo(_) | Command::Lab(_) | Command::Test(_) | Command::Transparency(_) | Command::Bench(_)
+        Command::Demo(_)
+            | Command::Lab(_)
+            | Command::Test(_)
+            | Command::Transparency(_)
+            | Command::Bench(_)
+            | Command::Soak(_)
     ) {
         apparmor::exempt_this_run();
     }
@@ -90,6 +99,7 @@ fn main() -> ExitCode {
         Command::Transparency(args) => transparency::run(&args),
         Command::Bench(args) => bench::run(&args),
         Command::Evidence(args) => evidence::run(&args),
+        Command::Soak(args) => soak::run(&args),
         Command::Book(args) => book::run(&args),
         Command::Fuzz(args) => fuzz::run(&args),
         Command::Setup(args) => setup::run(&args),

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use anyhow::Context;
 
-use crate::tools::ToolSet;
+use crate::tools::{ToolSet, llvm};
 use crate::{bench, paths, report, setup};
 
 const SUPERVISOR: &str = "nova-supervisor";
@@ -33,7 +33,7 @@ pub(crate) struct OptimizedSupervisors {
 impl OptimizedSupervisors {
     /// Builds an instrumented supervisor with the Cargo profile `profile`, trains it, and builds again.
     pub(super) fn build(profile: &str) -> anyhow::Result<Self> {
-        let profdata = find_profdata()?;
+        let profdata = llvm::find("llvm-profdata")?;
         setup::install(&[ToolSet::Namespaces, ToolSet::Lab, ToolSet::Bench])?;
 
         // With an explicit target, the flags do not apply to build scripts and macros.
@@ -95,18 +95,6 @@ fn train(supervisor: &Path, profdata: &Path) -> anyhow::Result<PathBuf> {
     let counts = work.join("supervisor.profdata");
     report::quiet(Command::new(profdata).args(["merge", "--output"]).arg(&counts).arg(raw))?;
     Ok(counts)
-}
-
-/// Finds the `llvm-profdata` that matches the compiler's version of LLVM, and installs it if it is missing.
-fn find_profdata() -> anyhow::Result<PathBuf> {
-    let program = Path::new(&rustc_print("target-libdir")?).with_file_name("bin").join("llvm-profdata");
-    if !program.is_file() {
-        let mut install = Command::new("rustup");
-        report::command("installing llvm-tools", install.args(["component", "add", "llvm-tools"]))
-            .with_context(|| format!("--pgo needs the llvm-profdata of this compiler at {}", program.display()))?;
-    }
-
-    Ok(program)
 }
 
 fn rustc_print(name: &str) -> anyhow::Result<String> {

@@ -4,31 +4,35 @@ use std::fmt;
 
 use serde::Serialize;
 
-use super::soak::Soak;
 use crate::bench::StartCost;
+use crate::fuzz::FuzzResult;
+use crate::saved::{Provenance, Saved};
+use crate::soak::Soak;
 
 const INTRODUCTION: &str = "\
 `cargo xtask evidence` generated this report; see [Testing](../contributing/testing.md#security-evidence). It covers
 the claims of the [threat model](threat-model.md) on one machine, and is not an independent audit.
 Tests use the debug build. To repeat one, pass its name to `cargo xtask test --all`.";
 
+const COVERAGE_NOTE: &str = "\
+Coverage is that of the minimized corpus, over whole files, including the code that a target does not call.
+`http1_paths` also sends each input through two real supervisors, whose coverage is not measured.";
+
 /// The results of one run. `Display` renders Markdown.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 pub(super) struct Report {
     pub(super) environment: Environment,
     pub(super) items: Vec<ItemResult>,
     pub(super) cost: Option<StartCost>,
-    pub(super) soak: Option<Soak>,
+    pub(super) short_fuzzing: Vec<FuzzResult>,
+    pub(super) long_fuzzing: Option<Saved<Vec<FuzzResult>>>,
+    pub(super) soak: Option<Saved<Soak>>,
 }
 
 #[derive(Default, Serialize)]
 pub(super) struct Environment {
-    /// Start of the run, in RFC 3339 format.
-    pub(super) date: String,
-    pub(super) commit: String,
-    pub(super) uncommitted_changes: bool,
-    pub(super) kernel: String,
-    pub(super) cores: usize,
+    #[serde(flatten)]
+    pub(super) provenance: Provenance,
     pub(super) qemu: Option<String>,
     pub(super) guest_kernel: Option<String>,
 }
@@ -72,6 +76,36 @@ impl Report {
         let line = |item: &ItemResult| format!("{} {:40} {}", item.number, item.title, item.tally());
         self.items.iter().map(line).collect::<Vec<_>>().join("\n")
     }
+
+    fn write_fuzzing(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.long_fuzzing.is_some() || !self.short_fuzzing.is_empty() {
+            writeln!(f, "\n## Measurements of fuzzing")?;
+        }
+
+        if let Some(Saved { provenance, result }) = &self.long_fuzzing {
+            writeln!(f, "\nFrom `cargo xtask fuzz --long`: {provenance}.\n{COVERAGE_NOTE}\n")?;
+            writeln!(f, "| Target | Seconds | Executions | Corpus | Lines covered | Parser |")?;
+            writeln!(f, "|---|--:|--:|--:|--:|---|")?;
+            result.iter().try_for_each(|target| write_long_fuzzing_row(f, target))?;
+        }
+
+        if !self.short_fuzzing.is_empty() {
+            writeln!(f, "\nFrom this run:\n\n| Target | Seconds | Executions |\n|---|--:|--:|")?;
+        }
+        for FuzzResult { target, seconds, runs, .. } in &self.short_fuzzing {
+            writeln!(f, "| `{target}` | {seconds} | {runs} |")?;
+        }
+        Ok(())
+    }
+}
+
+fn write_long_fuzzing_row(f: &mut fmt::Formatter<'_>, result: &FuzzResult) -> fmt::Result {
+    let FuzzResult { target, seconds, runs, corpus, coverage, .. } = result;
+    write!(f, "| `{target}` | {seconds} | {runs} | {corpus} | ")?;
+
+    let Some(coverage) = coverage else { return writeln!(f, "not measured | |") };
+    let sources = coverage.sources.join("`, `");
+    writeln!(f, "{} of {} ({}%) | `{sources}` |", coverage.covered_lines, coverage.lines, coverage.percent())
 }
 
 impl ItemResult {
@@ -89,11 +123,11 @@ impl ItemResult {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Environment { date, commit, uncommitted_changes, kernel, cores, qemu, guest_kernel } = &self.environment;
-        let changes = if *uncommitted_changes { ", with uncommitted changes" } else { "" };
+        let Environment { provenance, qemu, guest_kernel } = &self.environment;
+        let Provenance { date, kernel, cores, .. } = provenance;
         let [qemu, guest_kernel] = [qemu, guest_kernel].map(|version| version.as_deref().unwrap_or("not installed"));
         let accel = self.cost.as_ref().map_or("unknown, because item 7 did not complete", |cost| &cost.accel);
-        writeln!(f, "# Security evidence\n\n{INTRODUCTION}\n\n- date: {date}\n- commit: `{commit}`{changes}")?;
+        writeln!(f, "# Security evidence\n\n{INTRODUCTION}\n\n- date: {date}\n- commit: {}", provenance.source())?;
         writeln!(f, "- host: {kernel}, {cores} cores\n- guest kernel: {guest_kernel}")?;
         writeln!(f, "- VMM: {qemu}\n- accelerator: {accel}\n\n| Item | Checks |\n|---|---|")?;
 
@@ -111,6 +145,8 @@ impl fmt::Display for Report {
 
         self.items.iter().try_for_each(|item| write!(f, "\n{item}"))?;
 
+        self.write_fuzzing(f)?;
+
         if let Some(StartCost { profile, accel, rounds, results }) = &self.cost {
             writeln!(
                 f,
@@ -120,8 +156,8 @@ impl fmt::Display for Report {
             results.iter().try_for_each(|(name, value)| writeln!(f, "| {name} | {value:.2} |"))?;
         }
 
-        if let Some(soak) = &self.soak {
-            write!(f, "\n## Measurements of stability\n\n{soak}")?;
+        if let Some(Saved { provenance, result }) = &self.soak {
+            write!(f, "\n## Measurements of stability\n\nFrom `cargo xtask soak`: {provenance}.\n{result}")?;
         }
 
         Ok(())
@@ -163,7 +199,7 @@ mod tests {
         let checks = statuses.iter().map(check).collect();
         let not_run = vec!["Exploits: none.".to_owned()];
         let item = ItemResult { number: 1, title: "VM".into(), claim: "Holds.".into(), checks, not_run };
-        Report { environment: Environment::default(), items: vec![item], cost: None, soak: None }
+        Report { items: vec![item], ..Report::default() }
     }
 
     #[test]

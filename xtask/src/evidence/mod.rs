@@ -1,7 +1,6 @@
 //! `cargo xtask evidence`: runs the checks of `xtask/evidence.toml`, and writes `docs/concepts/evidence.md`.
 
 mod document;
-mod soak;
 
 use std::process::{Command, ExitCode};
 
@@ -10,9 +9,12 @@ use anyhow::Context;
 use self::document::{CheckResult, Environment, ItemResult, Report, Status};
 use crate::arch::Arch;
 use crate::claims::{self, Check, Item, Tool};
+use crate::fuzz::FuzzResult;
+use crate::saved::{Provenance, Saved, first_line};
+use crate::soak::{self, Soak};
 use crate::test::{self, Outcome};
 use crate::tools::kernel;
-use crate::{bench, fuzz, paths, report};
+use crate::{bench, fuzz, paths};
 
 const REPORT_PATH: &str = "docs/concepts/evidence.md";
 
@@ -22,7 +24,7 @@ pub(crate) struct Args {
     /// Items to run; the others are reported as not run [default: all]
     #[arg(value_parser = clap::value_parser!(u8).range(1..=8))]
     items: Vec<u8>,
-    /// Also run the node VM, Kata, the fuzzers and an hour of faults, and measure a release build
+    /// Also run the node VM, Kata and each fuzz target, and measure a release build
     #[arg(long)]
     full: bool,
     /// Print the report as JSON instead of a summary
@@ -42,17 +44,29 @@ impl Args {
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let items = claims::items()?;
-    let environment = environment()?;
+    let mut report = Report {
+        environment: Environment { provenance: Provenance::now()?, ..Environment::default() },
+        long_fuzzing: Saved::load(fuzz::long::RESULT_NAME)?,
+        soak: Saved::load(soak::RESULT_NAME)?,
+        ..Report::default()
+    };
+
     let checks = (1..).zip(&items).flat_map(|(number, item)| item.checks.iter().map(move |check| (number, check)));
     let selected = checks.filter(|(number, check)| args.exclusion(*number, check).is_none());
 
-    soak::clear()?;
     let outcomes = test::run_matching(selected.flat_map(|(_, check)| check.tests.clone()).collect())?;
 
-    let mut report = Report { environment, items: Vec::new(), cost: None, soak: soak::publish()? };
     report.items = evaluate(args, items, |check| match check.run {
         None => judge(&check.tests, &outcomes),
-        Some(Tool::Fuzz) => run_fuzzers().unwrap_or_else(failure),
+        Some(Tool::Fuzz) => run_fuzzers(&mut report.short_fuzzing).unwrap_or_else(failure),
+        Some(Tool::LongFuzz) => match &report.long_fuzzing {
+            Some(saved) => judge_fuzzing(&saved.result),
+            None => (Status::NotRun, "use `cargo xtask fuzz --long`".to_owned()),
+        },
+        Some(Tool::Soak) => match &report.soak {
+            Some(saved) => judge_soak(&saved.result),
+            None => (Status::NotRun, "use `cargo xtask soak`".to_owned()),
+        },
         Some(Tool::Bench) => match bench::check_start() {
             Err(reason) => (Status::NotRun, reason.to_string()),
             Ok(()) => bench::measure_start(args.full).map_or_else(failure, |cost| {
@@ -111,37 +125,30 @@ fn judge(filters: &[String], outcomes: &[(String, Outcome)]) -> (Status, String)
     }
 }
 
-fn run_fuzzers() -> anyhow::Result<(Status, String)> {
-    let results = fuzz::run_targets(&fuzz::targets()?, test::FUZZ_SECONDS)?;
+fn run_fuzzers(results: &mut Vec<FuzzResult>) -> anyhow::Result<(Status, String)> {
+    *results = fuzz::run_targets(&fuzz::targets()?, test::FUZZ_SECONDS)?;
+    Ok(judge_fuzzing(results))
+}
+
+fn judge_fuzzing(results: &[FuzzResult]) -> (Status, String) {
     let failed: Vec<_> = results.iter().filter_map(|result| result.finding.as_ref().map(|_| &*result.target)).collect();
-    Ok(if failed.is_empty() {
-        (Status::Passed, format!("{} targets", results.len()))
-    } else {
-        (Status::Failed, format!("findings in {}", failed.join(", ")))
-    })
+    if !failed.is_empty() {
+        return (Status::Failed, format!("findings in {}", failed.join(", ")));
+    }
+
+    let shortest = results.iter().map(|result| result.seconds).min().unwrap_or_default();
+    (Status::Passed, format!("{} targets, each for at least {shortest} seconds", results.len()))
+}
+
+fn judge_soak(soak: &Soak) -> (Status, String) {
+    let status = if soak.has_passed() { Status::Passed } else { Status::Failed };
+    (status, soak.load())
 }
 
 /// Prints `error` instead of recording it, because it may be long and name local paths.
 fn failure(error: anyhow::Error) -> (Status, String) {
     eprintln!("error: {error:#}");
     (Status::Failed, "it ended with an error".to_owned())
-}
-
-fn environment() -> anyhow::Result<Environment> {
-    let git = |args: &[&str]| first_line(Command::new("git").current_dir(paths::root()).args(args));
-    let changes = git(&["status", "--porcelain", "--", ":!docs/concepts/evidence*"])?;
-    Ok(Environment {
-        date: first_line(Command::new("date").args(["--utc", "+%FT%TZ"]))?,
-        commit: git(&["rev-parse", "--short=12", "HEAD"])?,
-        uncommitted_changes: !changes.is_empty(),
-        kernel: first_line(Command::new("uname").arg("-srm"))?,
-        cores: std::thread::available_parallelism()?.get(),
-        ..Environment::default()
-    })
-}
-
-fn first_line(command: &mut Command) -> anyhow::Result<String> {
-    Ok(report::quiet(command)?.lines().next().unwrap_or_default().to_owned())
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 pub(crate) mod apt;
 pub(crate) mod cache;
 pub(crate) mod kernel;
+pub(crate) mod llvm;
 mod packages;
 pub(crate) mod pinned;
 mod spire;

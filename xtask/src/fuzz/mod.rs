@@ -3,18 +3,25 @@
 //! SanitizerCoverage is an LLVM pass that stable rustc also has, so neither nightly nor cargo-fuzz is needed, only a
 //! C++ compiler for libFuzzer. Findings go to `tests/fuzz/artifacts`, and the corpus stays under `target/`.
 
+pub(crate) mod long;
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
+use std::time::Instant;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, anyhow, bail};
 use serde::{Deserialize, Serialize};
 
+use crate::saved::{Provenance, Saved};
 use crate::{layout, lint, paths, report};
 
 /// Compiler flags that instrument every crate for libFuzzer.
-const COVERAGE_RUSTFLAGS: &str = "--cfg fuzzing -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
+const FUZZING_RUSTFLAGS: &str = "--cfg fuzzing -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
     -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table \
     -Cllvm-args=-sanitizer-coverage-trace-compares -Cdebug-assertions -Coverflow-checks";
+/// Compiler flags for source-based coverage.
+const LINE_COUNT_RUSTFLAGS: &str = "--cfg fuzzing -Cinstrument-coverage";
+const DEFAULT_SECONDS: u64 = 30;
 /// Maximum input length in bytes, above every parser limit.
 const MAX_LEN: usize = 64 * 1024;
 /// Per-input time limit. Exceeding it is a finding.
@@ -27,9 +34,13 @@ const RSS_LIMIT_MIB: usize = 2048;
 pub(crate) struct Args {
     /// Targets to run [default: all]
     targets: Vec<String>,
-    /// Seconds to run each target
-    #[arg(long, default_value_t = 30)]
-    seconds: u64,
+    /// Seconds to run each target [default: 30]
+    #[arg(long)]
+    seconds: Option<u64>,
+    /// Run the six most exposed targets for 20 minutes each, and measure their coverage. Without --seconds, save the
+    /// results and the corpora
+    #[arg(long, conflicts_with = "targets")]
+    long: bool,
     /// Print one JSON array instead of a table
     #[arg(long)]
     json: bool,
@@ -47,35 +58,66 @@ struct Bin {
     required_features: Vec<String>,
 }
 
+/// The instrumentation of a build.
+#[derive(Clone, Copy)]
+enum BuildKind {
+    /// Guides libFuzzer.
+    Fuzzing,
+    /// Counts the executions of each source line.
+    LineCounts,
+}
+
 /// The result of fuzzing one target.
-#[derive(Serialize)]
+#[derive(Deserialize, Serialize)]
 pub(crate) struct FuzzResult {
     pub(crate) target: String,
+    /// Measured duration. A finding ends the run early.
+    pub(crate) seconds: u64,
     /// Number of inputs executed.
-    runs: u64,
+    pub(crate) runs: u64,
     /// Number of inputs in the corpus.
-    corpus: usize,
-    /// Path of the failing input, if any.
+    pub(crate) corpus: usize,
+    /// Only with `--long`.
+    pub(crate) coverage: Option<Coverage>,
+    /// Path of the failing input, if any, relative to the workspace.
     pub(crate) finding: Option<PathBuf>,
 }
 
+/// The lines of a parser that a corpus executes.
+#[derive(Deserialize, Serialize)]
+pub(crate) struct Coverage {
+    /// The parser's files and directories, relative to the workspace.
+    pub(crate) sources: Vec<String>,
+    pub(crate) lines: u64,
+    pub(crate) covered_lines: u64,
+}
+
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let results = run_targets(&select_targets(&args.targets)?, args.seconds)?;
+    let is_saved = args.long && args.seconds.is_none();
+    let provenance = if is_saved { Some(Provenance::now()?) } else { None };
+
+    let results = if args.long {
+        long::run(args.seconds)?
+    } else {
+        run_targets(&select_targets(&args.targets)?, args.seconds.unwrap_or(DEFAULT_SECONDS))?
+    };
+
     if args.json {
         println!("{}", serde_json::to_string(&results)?);
     } else {
         print_table(&results);
     }
-    Ok(if results.iter().any(|result| result.finding.is_some()) { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+
+    let has_finding = results.iter().any(|result| result.finding.is_some());
+    if let Some(provenance) = provenance {
+        Saved { provenance, result: results }.save(long::RESULT_NAME)?;
+    }
+    Ok(if has_finding { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
 /// Builds the targets and runs each for `seconds`.
 pub(crate) fn run_targets(targets: &[String], seconds: u64) -> anyhow::Result<Vec<FuzzResult>> {
-    let bins = build(targets)?;
-    targets
-        .iter()
-        .map(|target| report::step(&format!("{target}, {seconds} s"), || fuzz(&bins, target, seconds)))
-        .collect()
+    fuzz_all(&build(targets, BuildKind::Fuzzing)?, targets, seconds)
 }
 
 /// Returns the names of all targets.
@@ -97,9 +139,14 @@ fn select_targets(requested: &[String]) -> anyhow::Result<Vec<String>> {
 }
 
 /// Builds the targets. Passing `--target` keeps build scripts and proc macros uninstrumented.
-fn build(targets: &[String]) -> anyhow::Result<PathBuf> {
+fn build(targets: &[String], kind: BuildKind) -> anyhow::Result<PathBuf> {
     let host = host_triple()?;
-    let dir = paths::target_dir()?.join("fuzz");
+    let (dir_name, rustflags, opt_level) = match kind {
+        BuildKind::Fuzzing => ("fuzz", FUZZING_RUSTFLAGS, "1"),
+        BuildKind::LineCounts => ("fuzz-coverage", LINE_COUNT_RUSTFLAGS, "0"),
+    };
+
+    let dir = paths::target_dir()?.join(dir_name);
     let mut build = paths::cargo();
     build.args(["build", "--package", "nova-fuzz", "--no-default-features", "--features=libfuzzer", "--target", &host]);
 
@@ -109,7 +156,7 @@ fn build(targets: &[String]) -> anyhow::Result<PathBuf> {
         build.args(["--bin", &bin.name, "--features", &bin.required_features.join(",")]);
     }
 
-    build.env("CARGO_TARGET_DIR", &dir).env("RUSTFLAGS", COVERAGE_RUSTFLAGS).env("CARGO_PROFILE_DEV_OPT_LEVEL", "1");
+    build.env("CARGO_TARGET_DIR", &dir).env("RUSTFLAGS", rustflags).env("CARGO_PROFILE_DEV_OPT_LEVEL", opt_level);
     report::build("building the targets", &mut build)?;
 
     let bins = dir.join(host).join("debug");
@@ -135,16 +182,32 @@ fn host_triple() -> anyhow::Result<String> {
     Ok(host.context("`rustc -vV` did not report a host triple")?.to_owned())
 }
 
-fn fuzz(bins: &Path, target: &str, seconds: u64) -> anyhow::Result<FuzzResult> {
-    let corpus = paths::work_dir("corpus")?.join(target);
-    let artifacts = paths::root().join("tests/fuzz/artifacts").join(target);
-    std::fs::create_dir_all(&corpus)?;
-    std::fs::create_dir_all(&artifacts)?;
-    let mut command = Command::new(bins.join(target));
+/// Runs one target on each core at a time.
+fn fuzz_all(bins: &Path, targets: &[String], seconds: u64) -> anyhow::Result<Vec<FuzzResult>> {
+    let mut results = Vec::new();
 
-    // libFuzzer writes to the first directory and only reads the others.
-    let seeds = Some(paths::root().join("tests/fuzz/seeds").join(target)).filter(|seeds| seeds.is_dir());
-    command.arg(&corpus).args(seeds).arg(format!("-artifact_prefix={}/", artifacts.display()));
+    for batch in targets.chunks(std::thread::available_parallelism()?.get()) {
+        let description = format!("{}, {seconds} s", batch.join(" and "));
+        results.extend(report::step(&description, || fuzz_concurrently(bins, batch, seconds))?);
+    }
+
+    Ok(results)
+}
+
+fn fuzz_concurrently(bins: &Path, targets: &[String], seconds: u64) -> anyhow::Result<Vec<FuzzResult>> {
+    std::thread::scope(|scope| {
+        let threads: Vec<_> = targets.iter().map(|target| scope.spawn(move || fuzz(bins, target, seconds))).collect();
+        threads.into_iter().map(|thread| thread.join().map_err(|_| anyhow!("a thread panicked"))?).collect()
+    })
+}
+
+fn fuzz(bins: &Path, target: &str, seconds: u64) -> anyhow::Result<FuzzResult> {
+    let corpora = corpus_dirs(target)?;
+    let artifacts = paths::root().join("tests/fuzz/artifacts").join(target);
+    std::fs::create_dir_all(&artifacts)?;
+
+    let mut command = Command::new(bins.join(target));
+    command.args(&corpora).arg(format!("-artifact_prefix={}/", artifacts.display()));
     command.arg(format!("-max_total_time={seconds}")).arg(format!("-max_len={MAX_LEN}"));
 
     command
@@ -152,7 +215,9 @@ fn fuzz(bins: &Path, target: &str, seconds: u64) -> anyhow::Result<FuzzResult> {
         .arg(format!("-rss_limit_mb={RSS_LIMIT_MIB}"))
         .arg("-print_final_stats=1");
 
+    let started = Instant::now();
     let output = command.output().with_context(|| format!("cannot run {target}"))?;
+    let elapsed = started.elapsed();
     let stderr = String::from_utf8_lossy(&output.stderr);
 
     // Not a directory listing, which would miss a crash that an earlier run has already saved.
@@ -167,7 +232,34 @@ fn fuzz(bins: &Path, target: &str, seconds: u64) -> anyhow::Result<FuzzResult> {
         std::fs::write(input.with_extension("log"), &output.stderr)?;
     }
 
-    Ok(FuzzResult { target: target.to_owned(), runs: parse_runs(&stderr), corpus: list_files(&corpus)?.len(), finding })
+    Ok(FuzzResult {
+        target: target.to_owned(),
+        seconds: elapsed.as_secs(),
+        runs: parse_runs(&stderr),
+        corpus: list_files(&corpora[0])?.len(),
+        coverage: None,
+        finding: finding.map(|file| file.strip_prefix(paths::root()).unwrap_or(&file).to_owned()),
+    })
+}
+
+/// Returns the working corpus, to which libFuzzer writes, and then the seeds, if there are any. The saved corpus is
+/// added to the working one.
+fn corpus_dirs(target: &str) -> anyhow::Result<Vec<PathBuf>> {
+    let corpus = paths::work_dir("corpus")?.join(target);
+    std::fs::create_dir_all(&corpus)?;
+
+    let archive = corpus_archive(target);
+    if archive.is_file() {
+        report::quiet(Command::new("tar").args(["--extract", "--file"]).arg(archive).arg("--directory").arg(&corpus))?;
+    }
+
+    let seeds = paths::root().join("tests/fuzz/seeds").join(target);
+    Ok(if seeds.is_dir() { vec![corpus, seeds] } else { vec![corpus] })
+}
+
+/// Returns the file with the minimized corpus of the last long run.
+fn corpus_archive(target: &str) -> PathBuf {
+    paths::root().join("tests/fuzz/corpora").join(format!("{target}.tar.gz"))
 }
 
 fn list_files(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
@@ -180,12 +272,18 @@ fn parse_runs(stderr: &str) -> u64 {
 }
 
 fn print_table(results: &[FuzzResult]) {
-    println!("{:<24} {:>12} {:>8}  finding", "target", "runs", "corpus");
-    for result in results {
-        let finding = result.finding.as_ref().map_or("none".to_owned(), |file| {
-            let root = paths::root();
-            file.strip_prefix(&root).unwrap_or(file).display().to_string()
-        });
-        println!("{:<24} {:>12} {:>8}  {finding}", result.target, result.runs, result.corpus);
+    println!("{:<18} {:>7} {:>12} {:>7} {:>9}  finding", "target", "seconds", "runs", "corpus", "coverage");
+
+    for FuzzResult { target, seconds, runs, corpus, coverage, finding } in results {
+        let coverage = coverage.as_ref().map_or("-".to_owned(), |coverage| format!("{}%", coverage.percent()));
+        let finding = finding.as_ref().map_or("none".to_owned(), |file| file.display().to_string());
+        println!("{target:<18} {seconds:>7} {runs:>12} {corpus:>7} {coverage:>9}  {finding}");
+    }
+}
+
+impl Coverage {
+    /// Returns the share of covered lines, rounded down.
+    pub(crate) fn percent(&self) -> u64 {
+        100 * self.covered_lines / self.lines.max(1)
     }
 }
