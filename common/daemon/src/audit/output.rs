@@ -262,7 +262,7 @@ impl LogFile {
 }
 
 pub(super) fn count_lines(lines: &[u8]) -> u64 {
-    lines.iter().filter(|byte| **byte == b'\n').count() as u64
+    memchr::memchr_iter(b'\n', lines).count() as u64
 }
 
 fn is_same_file(a: &Metadata, b: &Metadata) -> bool {
