@@ -28,6 +28,9 @@ use crate::decide::new_decider_with;
 const LONG_PATH_LEN: usize = 8000;
 /// The records of this many calls are several times an endpoint's share of the backlog.
 const MAX_CALLS: usize = 20_000;
+/// The number of calls that end after the first refusal. The backlog shrinks by about 1 MiB whenever a write returns,
+/// and their records are several times that, so the endpoint's share stays full for the next call.
+const CALLS_IN_PROGRESS: usize = 500;
 
 /// A decider whose log is a terminal. Writes to it block until a thread has copied them to a file.
 struct Fixture {
@@ -121,7 +124,7 @@ fn copy_slowly(mut terminal: File, mut copy: File, is_slow: &AtomicBool) {
 #[test]
 fn refuses_only_backlogged_endpoint() {
     let fixture = Fixture::start(true);
-    let in_progress: Vec<_> = (0..100).map(|_| fixture.call("x", LONG_PATH_LEN).unwrap()).collect();
+    let in_progress: Vec<_> = (0..CALLS_IN_PROGRESS).map(|_| fixture.call("x", LONG_PATH_LEN).unwrap()).collect();
 
     let allowed = (0..MAX_CALLS).position(|_| fixture.call("x", LONG_PATH_LEN).is_err()).expect("a call is refused");
     drop(in_progress);
@@ -133,7 +136,8 @@ fn refuses_only_backlogged_endpoint() {
     wait_until("the backlog is written", || fixture.sink.flush().is_some());
     assert!(fixture.call("x", 1).is_ok());
 
-    let expected = Tally { busy_allowed: allowed as u64 + 101, quiet_allowed: 1, denied: 2, discarded: 0 };
+    let busy_allowed = (CALLS_IN_PROGRESS + allowed + 1) as u64;
+    let expected = Tally { busy_allowed, quiet_allowed: 1, denied: 2, discarded: 0 };
     assert_eq!(fixture.finish(), expected);
 }
 
