@@ -22,6 +22,8 @@ use crate::files::{self, FileError};
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between checks for expired files, and between attempts to rotate after a failure.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(60);
+/// Capacity in bytes that the buffer of pending lines keeps. A slow or full disk can grow it to the entire backlog.
+const RETAINED_CAPACITY: usize = 256 * 1024;
 
 /// An open log file and the lines that have not been written to it yet.
 pub(super) struct LogFile {
@@ -235,7 +237,8 @@ impl LogFile {
             }
         }
 
-        self.charges.clear();
+        self.pending.shrink_to(RETAINED_CAPACITY);
+        self.charges = Vec::new();
         Ok(())
     }
 
@@ -452,6 +455,15 @@ mod tests {
         assert!(output.write().is_none());
         assert!(output.health().is_healthy());
         assert_eq!(fs::read(&path).unwrap(), b"{1}\n");
+    }
+
+    #[test]
+    fn frees_written_backlog() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let mut output = LogFile::open(log.path()).unwrap();
+
+        append(&mut output, &b"{1}\n".repeat(RETAINED_CAPACITY));
+        assert!(output.pending.capacity() <= RETAINED_CAPACITY);
     }
 
     #[test]
