@@ -59,8 +59,8 @@ pub(super) struct Hop {
 
 pub(super) const LIGHT_LOAD: Load = Load { connections: 1, interval: REQUEST_INTERVAL };
 /// For requests that cost several times as much as others: handshakes, uploads and streams.
-const MEDIUM_LOAD: Load = Load { connections: 2, interval: Duration::from_millis(100) };
-const HEAVY_LOAD: Load = Load { connections: 10, interval: Duration::from_millis(15) };
+const MEDIUM_LOAD: Load = Load { connections: 2, interval: Duration::from_millis(200) };
+const HEAVY_LOAD: Load = Load { connections: 14, interval: Duration::from_millis(20) };
 
 const FROM_OUTSIDE: Route = Route { caller: None, callee: Some(A), rule: "partner-to-a", is_tls: true };
 const FROM_APP: Route = Route { caller: Some(X), rule: "x-to-a", ..FROM_OUTSIDE };
