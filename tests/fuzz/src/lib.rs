@@ -7,6 +7,8 @@ pub mod h2_frames;
 #[cfg(feature = "supervisor")]
 pub mod hello_tracker;
 pub mod hpack;
+pub mod http1_request;
+pub mod http1_response;
 pub mod layers;
 
 use std::ops::Range;
@@ -71,6 +73,16 @@ mod tests {
             crate::direct::check(input.requests);
             crate::direct::check_response(input.response);
         });
+    }
+
+    #[test]
+    fn http1_request_seeds() {
+        run_seeds("http1_request", crate::http1_request::check);
+    }
+
+    #[test]
+    fn http1_response_seeds() {
+        run_seeds("http1_response", crate::http1_response::check);
     }
 
     #[test]
