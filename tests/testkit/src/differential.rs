@@ -3,6 +3,7 @@
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
+use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 use nix::sys::signal::{Signal, kill};
@@ -252,11 +253,25 @@ impl Subject {
     fn next_record(&mut self) -> Value {
         let mut line = Vec::new();
         wait_until("the next audit record", || {
-            self.log.read_until(b'\n', &mut line).unwrap();
+            // Before the read, so that no record can be added to the old file after it.
+            let successor = self.successor_of_log();
+
+            if self.log.read_until(b'\n', &mut line).unwrap() == 0
+                && let Some(file) = successor
+            {
+                self.log = BufReader::new(file);
+            }
             line.ends_with(b"\n")
         });
 
         serde_json::from_slice(&line).unwrap()
+    }
+
+    /// Opens the current audit log if the one being read has been rotated, as happens in a long fuzzing run.
+    fn successor_of_log(&self) -> Option<File> {
+        let current = File::open(self.node.dir.path().join("audit.jsonl")).ok()?;
+        let is_rotated = current.metadata().unwrap().ino() != self.log.get_ref().metadata().unwrap().ino();
+        is_rotated.then_some(current)
     }
 }
 
