@@ -16,7 +16,7 @@ const RESULTS_DIR: &str = "xtask/results";
 const OUTPUTS: [&str; 3] = [":!docs/concepts/evidence*", ":!xtask/results", ":!tests/fuzz/corpora"];
 
 /// The time, source and machine of a run.
-#[derive(Default, Deserialize, Serialize)]
+#[derive(Clone, Default, Deserialize, Serialize)]
 pub(crate) struct Provenance {
     /// Start of the run, in RFC 3339 format.
     pub(crate) date: String,

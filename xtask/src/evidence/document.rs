@@ -25,7 +25,7 @@ pub(super) struct Report {
     pub(super) items: Vec<ItemResult>,
     pub(super) cost: Option<StartCost>,
     pub(super) short_fuzzing: Vec<FuzzResult>,
-    pub(super) long_fuzzing: Option<Saved<Vec<FuzzResult>>>,
+    pub(super) long_fuzzing: Vec<Saved<FuzzResult>>,
     pub(super) soak: Option<Saved<Soak>>,
 }
 
@@ -78,15 +78,15 @@ impl Report {
     }
 
     fn write_fuzzing(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.long_fuzzing.is_some() || !self.short_fuzzing.is_empty() {
+        if !self.long_fuzzing.is_empty() || !self.short_fuzzing.is_empty() {
             writeln!(f, "\n## Measurements of fuzzing")?;
         }
 
-        if let Some(Saved { provenance, result }) = &self.long_fuzzing {
-            writeln!(f, "\nFrom `cargo xtask fuzz --long`: {provenance}.\n{COVERAGE_NOTE}\n")?;
-            writeln!(f, "| Target | Seconds | Executions | Corpus | Lines covered | Parser |")?;
-            writeln!(f, "|---|--:|--:|--:|--:|---|")?;
-            result.iter().try_for_each(|target| write_long_fuzzing_row(f, target))?;
+        if !self.long_fuzzing.is_empty() {
+            writeln!(f, "\nFrom `cargo xtask fuzz --long`.\n{COVERAGE_NOTE}\n")?;
+            writeln!(f, "| Target | Date | Commit | Seconds | Executions | Corpus | Lines covered | Parser |")?;
+            writeln!(f, "|---|---|---|--:|--:|--:|--:|---|")?;
+            self.long_fuzzing.iter().try_for_each(|saved| write_long_fuzzing_row(f, saved))?;
         }
 
         if !self.short_fuzzing.is_empty() {
@@ -99,9 +99,12 @@ impl Report {
     }
 }
 
-fn write_long_fuzzing_row(f: &mut fmt::Formatter<'_>, result: &FuzzResult) -> fmt::Result {
+fn write_long_fuzzing_row(f: &mut fmt::Formatter<'_>, saved: &Saved<FuzzResult>) -> fmt::Result {
+    let Saved { provenance, result } = saved;
     let FuzzResult { target, seconds, runs, corpus, coverage, .. } = result;
-    write!(f, "| `{target}` | {seconds} | {runs} | {corpus} | ")?;
+
+    write!(f, "| `{target}` | {} | {} | ", provenance.date, provenance.source())?;
+    write!(f, "{seconds} | {runs} | {corpus} | ")?;
 
     let Some(coverage) = coverage else { return writeln!(f, "not measured | |") };
     let sources = coverage.sources.join("`, `");

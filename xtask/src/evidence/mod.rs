@@ -46,7 +46,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     let items = claims::items()?;
     let mut report = Report {
         environment: Environment { provenance: Provenance::now()?, ..Environment::default() },
-        long_fuzzing: Saved::load(fuzz::long::RESULT_NAME)?,
+        long_fuzzing: fuzz::long::load()?,
         soak: Saved::load(soak::RESULT_NAME)?,
         ..Report::default()
     };
@@ -59,10 +59,7 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     report.items = evaluate(args, items, |check| match check.run {
         None => judge(&check.tests, &outcomes),
         Some(Tool::Fuzz) => run_fuzzers(&mut report.short_fuzzing).unwrap_or_else(failure),
-        Some(Tool::LongFuzz) => match &report.long_fuzzing {
-            Some(saved) => judge_fuzzing(&saved.result),
-            None => (Status::NotRun, "use `cargo xtask fuzz --long`".to_owned()),
-        },
+        Some(Tool::LongFuzz) => judge_long_fuzzing(&report.long_fuzzing),
         Some(Tool::Soak) => match &report.soak {
             Some(saved) => judge_soak(&saved.result),
             None => (Status::NotRun, "use `cargo xtask soak`".to_owned()),
@@ -138,6 +135,15 @@ fn judge_fuzzing(results: &[FuzzResult]) -> (Status, String) {
 
     let shortest = results.iter().map(|result| result.seconds).min().unwrap_or_default();
     (Status::Passed, format!("{} targets, each for at least {shortest} seconds", results.len()))
+}
+
+fn judge_long_fuzzing(saved: &[Saved<FuzzResult>]) -> (Status, String) {
+    if saved.is_empty() {
+        return (Status::NotRun, "use `cargo xtask fuzz --long`".to_owned());
+    }
+
+    let results: Vec<_> = saved.iter().map(|saved| saved.result.clone()).collect();
+    judge_fuzzing(&results)
 }
 
 fn judge_soak(soak: &Soak) -> (Status, String) {

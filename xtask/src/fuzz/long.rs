@@ -8,11 +8,10 @@ use anyhow::{Context, ensure};
 use serde::Deserialize;
 
 use super::{BuildKind, Coverage, FuzzResult};
+use crate::saved::{Provenance, Saved};
 use crate::tools::llvm;
 use crate::{paths, report};
 
-/// The name of the saved result.
-pub(crate) const RESULT_NAME: &str = "fuzz";
 const SECONDS: u64 = 20 * 60;
 /// A minimized corpus is saved if its archive has at most this many bytes.
 const MAX_ARCHIVE_LEN: usize = 256 * 1024;
@@ -67,9 +66,30 @@ struct LineCounts {
     covered: u64,
 }
 
-/// Fuzzes each subject, then minimizes its corpus and measures the coverage of that.
-pub(super) fn run(seconds: Option<u64>) -> anyhow::Result<Vec<FuzzResult>> {
-    let targets = SUBJECTS.map(|subject| subject.target.to_owned());
+/// Returns the saved result of every subject, or none if one is missing.
+pub(crate) fn load() -> anyhow::Result<Vec<Saved<FuzzResult>>> {
+    let mut results = Vec::new();
+
+    for subject in &SUBJECTS {
+        let Some(saved) = Saved::load(&subject.result_name())? else { return Ok(Vec::new()) };
+        results.push(saved);
+    }
+    Ok(results)
+}
+
+/// Returns the targets of the subjects.
+pub(super) fn targets() -> Vec<String> {
+    SUBJECTS.iter().map(|subject| subject.target.to_owned()).collect()
+}
+
+/// Fuzzes the subjects in `selected`, then minimizes each corpus and measures the coverage of that. Without `seconds`,
+/// it saves the results and the corpora.
+pub(super) fn run(selected: &[String], seconds: Option<u64>) -> anyhow::Result<Vec<FuzzResult>> {
+    let provenance = Provenance::now()?;
+
+    let subjects: Vec<_> =
+        SUBJECTS.iter().filter(|subject| selected.iter().any(|name| name == subject.target)).collect();
+    let targets: Vec<_> = subjects.iter().map(|subject| subject.target.to_owned()).collect();
 
     // Both builds and the tools come first, so that none can fail after an hour.
     let llvm_cov = llvm::find("llvm-cov")?;
@@ -79,7 +99,7 @@ pub(super) fn run(seconds: Option<u64>) -> anyhow::Result<Vec<FuzzResult>> {
 
     let mut results = super::fuzz_all(&bins, &targets, seconds.unwrap_or(SECONDS))?;
 
-    for (subject, result) in SUBJECTS.iter().zip(&mut results).filter(|(_, result)| result.finding.is_none()) {
+    for (subject, result) in subjects.iter().zip(&mut results).filter(|(_, result)| result.finding.is_none()) {
         let corpus = minimize(&bins, subject.target)?;
         result.corpus = super::list_files(&corpus)?.len();
 
@@ -92,6 +112,11 @@ pub(super) fn run(seconds: Option<u64>) -> anyhow::Result<Vec<FuzzResult>> {
         }
     }
 
+    if seconds.is_none() {
+        for (subject, result) in subjects.iter().zip(&results) {
+            Saved { provenance: provenance.clone(), result: result.clone() }.save(&subject.result_name())?;
+        }
+    }
     Ok(results)
 }
 
@@ -141,6 +166,10 @@ fn save_corpus(target: &str, corpus: &Path) -> anyhow::Result<()> {
 }
 
 impl Subject {
+    fn result_name(&self) -> String {
+        format!("fuzz-{}", self.target)
+    }
+
     fn coverage(&self, program: &Path, counts: &Path, llvm_cov: &Path) -> anyhow::Result<Coverage> {
         let mut export = Command::new(llvm_cov);
         export.args(["export", "--summary-only", "--instr-profile"]).arg(counts).arg(program);

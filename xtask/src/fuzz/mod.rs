@@ -12,7 +12,6 @@ use std::time::Instant;
 use anyhow::{Context, anyhow, bail};
 use serde::{Deserialize, Serialize};
 
-use crate::saved::{Provenance, Saved};
 use crate::{layout, lint, paths, report};
 
 /// Compiler flags that instrument every crate for libFuzzer.
@@ -37,9 +36,9 @@ pub(crate) struct Args {
     /// Seconds to run each target [default: 30]
     #[arg(long)]
     seconds: Option<u64>,
-    /// Run the six most exposed targets for 20 minutes each, and measure their coverage. Without --seconds, save the
-    /// results and the corpora
-    #[arg(long, conflicts_with = "targets")]
+    /// Run the six most exposed targets, or those named, for 20 minutes each, and measure their coverage. Without
+    /// --seconds, save the results and the corpora
+    #[arg(long)]
     long: bool,
     /// Print one JSON array instead of a table
     #[arg(long)]
@@ -68,7 +67,7 @@ enum BuildKind {
 }
 
 /// The result of fuzzing one target.
-#[derive(Deserialize, Serialize)]
+#[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct FuzzResult {
     pub(crate) target: String,
     /// Measured duration. A finding ends the run early.
@@ -84,7 +83,7 @@ pub(crate) struct FuzzResult {
 }
 
 /// The lines of a parser that a corpus executes.
-#[derive(Deserialize, Serialize)]
+#[derive(Clone, Deserialize, Serialize)]
 pub(crate) struct Coverage {
     /// The parser's files and directories, relative to the workspace.
     pub(crate) sources: Vec<String>,
@@ -93,13 +92,10 @@ pub(crate) struct Coverage {
 }
 
 pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
-    let is_saved = args.long && args.seconds.is_none();
-    let provenance = if is_saved { Some(Provenance::now()?) } else { None };
-
     let results = if args.long {
-        long::run(args.seconds)?
+        long::run(&select_targets(&args.targets, long::targets())?, args.seconds)?
     } else {
-        run_targets(&select_targets(&args.targets)?, args.seconds.unwrap_or(DEFAULT_SECONDS))?
+        run_targets(&select_targets(&args.targets, targets()?)?, args.seconds.unwrap_or(DEFAULT_SECONDS))?
     };
 
     if args.json {
@@ -109,9 +105,6 @@ pub(crate) fn run(args: &Args) -> anyhow::Result<ExitCode> {
     }
 
     let has_finding = results.iter().any(|result| result.finding.is_some());
-    if let Some(provenance) = provenance {
-        Saved { provenance, result: results }.save(long::RESULT_NAME)?;
-    }
     Ok(if has_finding { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
@@ -130,8 +123,7 @@ fn read_manifest() -> anyhow::Result<Manifest> {
     toml::from_str(&text).context("tests/fuzz/Cargo.toml")
 }
 
-fn select_targets(requested: &[String]) -> anyhow::Result<Vec<String>> {
-    let all = targets()?;
+fn select_targets(requested: &[String], all: Vec<String>) -> anyhow::Result<Vec<String>> {
     if let Some(unknown) = requested.iter().find(|name| !all.contains(name)) {
         bail!("unknown target {unknown}; available targets: {}", all.join(", "));
     }
