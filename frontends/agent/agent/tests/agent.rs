@@ -107,6 +107,27 @@ async fn tears_down_removed_pod_in_order() {
 }
 
 #[tokio::test]
+async fn returning_pod_gets_next_generation() {
+    let placements = placement("a", "10.64.3.21", "");
+    let agent = Agent::start(&placements, &[]);
+    let mut supervisor = agent.supervisor().await;
+    let first = supervisor.first_endpoint().await;
+
+    // The second pod starts only when the first has released its address.
+    agent.write_placements(&placement("b", "10.64.3.21", ""));
+    supervisor.complete_drain().await;
+    assert!(matches!(supervisor.next().await.op, Some(Op::Remove(_))));
+    assert_eq!(supervisor.next_upsert().await.pod_uid, "b");
+
+    agent.write_placements(&placements);
+    supervisor.complete_drain().await;
+    assert!(matches!(supervisor.next().await.op, Some(Op::Remove(_))));
+
+    let returned = supervisor.next_upsert().await;
+    assert_eq!((returned.pod_uid.as_str(), returned.generation), ("a", first.generation + 1));
+}
+
+#[tokio::test]
 async fn stops_pod_after_drain_timeout() {
     let agent = Agent::start(&placement("a", "10.64.3.21", ""), &[]);
     let mut supervisor = agent.supervisor().await;

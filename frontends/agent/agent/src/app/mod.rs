@@ -318,7 +318,7 @@ fn build_node(
         run_dir: options.run_dir.clone(),
         gid: options.supervisor_gid,
         drain_margin: Duration::from_millis(options.drain_margin_ms),
-        generations: Mutex::new(BTreeMap::new()),
+        generations: Mutex::default(),
         children,
         adopted: Mutex::default(),
     })

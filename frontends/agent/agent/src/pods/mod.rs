@@ -7,6 +7,7 @@ mod desired;
 mod endpoint;
 mod failure;
 mod files;
+mod generations;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -41,6 +42,7 @@ pub use desired::stored_spec;
 use desired::{Goal, SandboxAssignment};
 pub use failure::FailureReason;
 pub use files::{FileGuest, FileGuestError};
+use generations::Generations;
 
 /// A pod's lifecycle phase.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
@@ -140,8 +142,7 @@ pub struct Node {
     pub(crate) adopted: Mutex<BTreeMap<String, AdoptedGuest>>,
     /// Extra time to wait beyond a pod's drain timeout.
     pub drain_margin: Duration,
-    /// Highest generation of each pod so far.
-    pub generations: Mutex<BTreeMap<String, u64>>,
+    pub(crate) generations: Mutex<Generations>,
 }
 
 impl Node {
@@ -218,19 +219,19 @@ impl Node {
 
     /// Restores the pod's last generation from a previous agent process.
     fn restore_generation(&self, pod_uid: &str, last: u64) {
-        lock(&self.generations).insert(pod_uid.to_owned(), last);
+        lock(&self.generations).set(pod_uid, last);
     }
 
     /// Returns the pod's last generation across agent restarts, or 0 if it has never started.
     fn last_generation(&self, pod_uid: &str) -> u64 {
-        lock(&self.generations).get(pod_uid).copied().unwrap_or(0)
+        lock(&self.generations).get(pod_uid).unwrap_or(0)
     }
 
     /// Allocates a generation that is at least `min` and greater than all of the pod's earlier ones.
     fn next_generation(&self, pod_uid: &str, min: u64) -> u64 {
         let mut generations = lock(&self.generations);
         let next = generations.get(pod_uid).map_or(min, |last| min.max(last + 1));
-        generations.insert(pod_uid.to_owned(), next);
+        generations.set(pod_uid, next);
         next
     }
 }

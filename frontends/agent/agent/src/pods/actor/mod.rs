@@ -31,6 +31,7 @@ use super::{DesiredState, Goal, Node, Phase, PodStatus, SandboxAssignment};
 use crate::control::generation::changed_immutable_field;
 use crate::guest::{Accel, Guest, PodDirs, VolumeClaim, wait_for_relay};
 use crate::history::Step;
+use crate::lock;
 use crate::net::flows::IngressMode;
 use crate::placement::Placement;
 use crate::pods::FailureReason;
@@ -182,6 +183,7 @@ impl PodActor {
                 if is_gone(desired.goal) && is_gone(self.desired_rx.borrow().goal) {
                     self.node.children.on_pod_removed(&self.uid());
                     self.node.delivery.forget(&self.uid());
+                    lock(&self.node.generations).on_pod_removed(&self.uid());
                     tracing::debug!(pod = self.uid(), "removed pod");
                     return;
                 }
