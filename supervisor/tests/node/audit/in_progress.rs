@@ -52,7 +52,6 @@ fn counts_slow_request_once() {
     drop(client);
     node.expect_record(&[("kind", "connection"), ("phase", "connect")]);
     stop(&node);
-    assert_matches_audit_schema(&node.dir.path().join("audit.jsonl"), "connection open request");
 
     // The connection is the other decision.
     assert_eq!(simulate(&node, "rules: []").newly_denied.count, 2);
@@ -63,6 +62,23 @@ fn counts_slow_request_once() {
         (&summary["decisions"]["exported"], &summary["decisions"]["skipped"]["duplicate"]),
         (&json!(2), &json!(1))
     );
+}
+
+#[test]
+#[ignore = "needs interop tools (Python with jsonschema)"]
+fn slow_request_matches_schema() {
+    let node = Node::start();
+    let release = node.guest(POD_A).serve_slow_response();
+    let (client, _) = start_slow_request(&node);
+
+    release.send(()).unwrap();
+    node.expect_record(&[("kind", "request"), ("close", "done")]);
+
+    drop(client);
+    node.expect_record(&[("kind", "connection"), ("phase", "connect")]);
+    stop(&node);
+
+    assert_matches_audit_schema(&node.dir.path().join("audit.jsonl"), "connection open request");
 }
 
 #[test]
