@@ -141,7 +141,7 @@ impl fmt::Display for Report {
         writeln!(f, "\nNot run for any item:\n")?;
         writeln!(f, "- Cloud Hypervisor. Rows that start with \"Under Kata\" use Kata's QEMU, through the")?;
         writeln!(f, "  [`kata` group](../contributing/testing.md#kata). All others use nova's own microVM or none.")?;
-        writeln!(f, "  [Platforms](../platforms.md) gives the date on which that group passed.")?;
+        writeln!(f, "  [Platforms](../platforms.md) gives the date of that group's run.")?;
 
         if accel == "tcg" {
             writeln!(f, "- KVM: it cannot boot guests on this machine. QEMU's emulator is not a security boundary.")?;
