@@ -37,11 +37,19 @@ pub(crate) fn parse_chunk_size(input: &[u8], is_response: bool) -> Result<Option
 }
 
 /// Validates the optional whitespace and extension after a chunk size and returns their length.
+///
+/// The first invalid byte determines the error, so that it does not depend on how much of the line has arrived.
 fn extension_len(input: &[u8]) -> Result<usize, RejectReason> {
     let end = input.iter().position(|byte| matches!(byte, b'\r' | b'\n')).unwrap_or(input.len());
-    check_text(&input[..end], false)?;
-    let is_valid = matches!(input[..end].trim_ascii_start(), [] | [b';', ..]);
-    if is_valid && end <= MAX_PADDING { Ok(end) } else { Err(RejectReason::BadChunk) }
+    let text = &input[..end.min(MAX_PADDING)];
+
+    let first = text.iter().find(|byte| !matches!(byte, b' ' | b'\t'));
+    if let Some(&other) = first.filter(|byte| **byte != b';') {
+        return Err(classify_bad_byte(other).unwrap_or(RejectReason::BadChunk));
+    }
+
+    check_text(text, false)?;
+    if end <= MAX_PADDING { Ok(end) } else { Err(RejectReason::BadChunk) }
 }
 
 /// Parses a leading hex number and returns its value and digit count.
@@ -123,5 +131,15 @@ mod tests {
 
         assert_eq!(parse_chunk_size(b"5;a\n", true), Err(RejectReason::BareLf));
         assert_eq!(parse_chunk_size(b"5;\x01\r\n", true), Err(RejectReason::ControlByte));
+    }
+
+    #[test]
+    fn reports_first_error_in_extension() {
+        let long = format!("5;{}\0", "x".repeat(MAX_PADDING));
+        for line in ["5 a\0", &long] {
+            assert_eq!(parse_chunk_size(line.as_bytes(), true), Err(RejectReason::BadChunk), "{line:?}");
+        }
+
+        assert_eq!(parse_chunk_size(b"5 \0a", true), Err(RejectReason::ControlByte));
     }
 }
