@@ -40,7 +40,7 @@ fn check_against_httparse(request_kind: RequestKind, input: &[u8]) {
     while let Ok(step) = validator.step(&input[offset..]) {
         match step.event {
             ValidatorEvent::Response { .. } => {
-                let mut headers = [httparse::EMPTY_HEADER; 100];
+                let mut headers = vec![httparse::EMPTY_HEADER; MessageLimits::default().max_fields(false)];
                 let parsed = httparse::Response::new(&mut headers).parse(&input[offset..]);
                 assert_eq!(parsed, Ok(httparse::Status::Complete(step.release)));
             }
