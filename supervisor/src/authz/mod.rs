@@ -482,12 +482,15 @@ impl Decider {
             return cached;
         }
 
-        let input = for_pod(policy, query.clone(), pod_uid);
-        let decision = uncharged(|| self.engine.borrow_mut().decide(policy, &input));
+        // The engine and the cache belong to the thread, and have their own bounds.
+        uncharged(|| {
+            let input = for_pod(policy, query.clone(), pod_uid);
+            let decision = self.engine.borrow_mut().decide(policy, &input);
 
-        let evaluation = Evaluation::new(policy, input, decision);
-        self.cache.borrow_mut().insert(pod_uid, query, &evaluation);
-        evaluation
+            let evaluation = Evaluation::new(policy, input, decision);
+            self.cache.borrow_mut().insert(pod_uid, query, &evaluation);
+            evaluation
+        })
     }
 
     /// Returns this thread's handle to the active bundle.

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use nova_alloc::MemoryOwner;
 
+use super::remainder;
 use super::sources::{CHARGE_GRANULARITY, EndpointMemory, SourceMemory};
 
 /// How long a connection may stay over budget, waiting for others to free memory, before it is closed.
@@ -123,8 +124,7 @@ impl MemoryAccount {
 
 impl Drop for MemoryAccount {
     fn drop(&mut self) {
-        // Allocations that outlive the connection are no longer charged to its source.
-        self.source_memory.memory.update(self.charged.get(), 0);
+        remainder::adopt(std::mem::take(&mut self.owner), self.charged.get(), Arc::clone(&self.source_memory));
     }
 }
 
@@ -167,8 +167,11 @@ pub(crate) async fn until_over_budget_timeout() {
     poll_fn(move |_| if has_timed_out() { Poll::Ready(()) } else { Poll::Pending }).await;
 }
 
-/// Wakes this thread's waiting tasks that are back within budget or have timed out.
+/// Releases what this thread's closed connections have freed, and wakes its waiting tasks that are back within budget or
+/// have timed out.
 pub(crate) fn tick() {
+    remainder::tick();
+
     let mut waiting = WAITING.take();
     waiting.retain(|account| account.upgrade().is_some_and(|account| account.recheck()));
     WAITING.with_borrow_mut(|accounts| accounts.append(&mut waiting));
@@ -239,6 +242,32 @@ mod tests {
         assert_eq!(waiter_count(), 0);
 
         drop((greedy, modest));
+        drop(WAITING.take());
+        tick();
+        assert_eq!(endpoint.used(), 0);
+    }
+
+    #[test]
+    fn charge_outlives_its_connection() {
+        let endpoint = EndpointMemory::new(&MemoryCounter::with_limit(4 << 20));
+        let blocks = [1000, 1 << 20].map(|len| MemoryAccount::open(&endpoint, None).enter(|| vec![0_u8; len]));
+        tick();
+        assert!(endpoint.used() > 1000 + (1 << 20));
+
+        let client = MemoryAccount::open(&endpoint, None);
+        let own = client.enter(|| vec![0_u8; 400_000]);
+        assert!(client.enter(is_over_budget), "the source's other connections should be held back");
+
+        let [small, large] = blocks;
+        drop(large);
+        tick();
+        assert!(!client.enter(is_over_budget));
+
+        drop((own, client));
+        assert!((1000..2000).contains(&endpoint.used()), "{}", endpoint.used());
+
+        drop(small);
+        tick();
         assert_eq!(endpoint.used(), 0);
     }
 

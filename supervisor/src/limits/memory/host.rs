@@ -13,6 +13,8 @@ use super::MemoryCounter;
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 /// Memory is trimmed once usage has fallen this many bytes below its peak.
 const TRIM_THRESHOLD: usize = 16 << 20;
+/// Usage is sampled less often while it is below this many bytes.
+const MAX_IDLE_USAGE: usize = 1 << 20;
 
 /// Returns the connection memory limit in bytes.
 ///
@@ -32,7 +34,9 @@ pub(crate) fn connection_memory_limit() -> usize {
 pub(crate) async fn trim_periodically(memory: Arc<MemoryCounter>) {
     let mut peak = 0;
     loop {
-        let delay = if memory.used() == 0 { file_watch::idle_delay().max(TRIM_INTERVAL) } else { TRIM_INTERVAL };
+        // Caches keep a few blocks of closed connections.
+        let is_idle = memory.used() < MAX_IDLE_USAGE;
+        let delay = if is_idle { file_watch::idle_delay().max(TRIM_INTERVAL) } else { TRIM_INTERVAL };
         tokio::time::sleep(delay).await;
 
         let used = memory.used();

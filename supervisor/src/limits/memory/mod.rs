@@ -15,11 +15,14 @@
 //! Reads are paused on a connection that is over budget, leaving incoming data in the kernel. New HTTP/2 streams are
 //! refused so that the client retries them. After `OVER_BUDGET_TIMEOUT` the connection is closed.
 //!
+//! A charge lasts until its memory is freed, even if its connection closes first.
+//!
 //! A connection that holds very little is never over budget, so a source that has exhausted its limit is instead held
 //! back at admission ([`EndpointMemory::has_capacity`]).
 
 mod connection;
 mod host;
+mod remainder;
 mod sources;
 
 use std::sync::Arc;

@@ -21,7 +21,7 @@ pub struct EndpointMemory {
     sources: Mutex<HashMap<Source, Weak<SourceMemory>>>,
 }
 
-/// One source's memory usage, kept alive by its connections.
+/// One source's memory usage, kept alive by its connections and by the memory that outlives them.
 #[derive(Debug)]
 pub(super) struct SourceMemory {
     pub(super) memory: MemoryCounter,
@@ -43,7 +43,9 @@ impl EndpointMemory {
     /// Returns whether `source` may open another connection: it has none yet, or the minimum charge still fits.
     pub(crate) fn has_capacity(&self, source: Source) -> bool {
         let entry = lock(&self.sources).get(&source).and_then(Weak::upgrade);
-        entry.is_none_or(|entry| entry.memory.available() >= CHARGE_GRANULARITY)
+        entry.is_none_or(|entry| {
+            entry.memory.used() < CHARGE_GRANULARITY || entry.memory.available() >= CHARGE_GRANULARITY
+        })
     }
 
     /// Returns whether `source` has less than a quarter of its headroom left.
