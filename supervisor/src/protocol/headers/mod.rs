@@ -27,6 +27,8 @@ pub(crate) const WEBSOCKET: &str = "websocket";
 /// The only accepted value of `Expect`.
 pub(crate) const CONTINUE: &str = "100-continue";
 
+const INTERNAL_PREFIX: &str = "x-nova-";
+
 /// Prefixes of the schemes that authenticate a connection. Windows also accepts `Nego2` and `Kerberos` for `Negotiate`.
 const CONNECTION_AUTH_SCHEMES: [&[u8]; 3] = [b"ntlm", b"nego", b"kerberos"];
 
@@ -60,6 +62,11 @@ pub(crate) fn strip_identity_headers(headers: &mut impl Headers, trusted: &[Head
     headers.unset_if(|name| is_identity(name) && !is_listed(name, trusted));
 }
 
+/// Removes the headers that only a supervisor may set.
+pub(crate) fn strip_internal_headers(headers: &mut impl Headers) {
+    headers.unset_if(|name| has_prefix(name, INTERNAL_PREFIX));
+}
+
 /// Removes the hop-by-hop and proxy headers of a request, except those in `trusted`.
 pub(crate) fn strip_hop_headers(headers: &mut impl Headers, trusted: &[HeaderName]) {
     let wants_trailers = wants_trailers(headers);
@@ -78,7 +85,7 @@ pub(crate) fn strip_hop_headers(headers: &mut impl Headers, trusted: &[HeaderNam
 pub fn strip_response_headers(headers: &mut impl Headers) {
     strip_connection(headers, &[]);
     headers.unset_if(|name| {
-        let is_internal = has_prefix(name, "x-nova-") || is_equivalent(name, "x-forwarded-client-cert");
+        let is_internal = has_prefix(name, INTERNAL_PREFIX) || is_equivalent(name, "x-forwarded-client-cert");
         is_internal || is_proxy_header(name) || is_equivalent(name, "alt-svc")
     });
 }

@@ -179,9 +179,16 @@ fn answers_probes_only_from_supervisors() {
     assert_eq!(supervisor.round_trip(ORDER).status, 200);
 
     assert_eq!(node.connect_https().round_trip(PROBE).status, 403);
-    let from_app = "OPTIONS http://service-a.t.nova:8443/ HTTP/1.1\r\nHost: a\r\nx-nova-probe: 1\r\n\r\n";
-    assert_eq!(node.send_egress(from_app).status, 403);
     assert_eq!(node.app_requests().len(), 1);
+}
+
+#[test]
+fn app_cannot_send_probe() {
+    let node = Node::start_with(NodeOptions::default().edit_rule("x-to-a", json!({"http": {"methods": ["OPTIONS"]}})));
+
+    let request = "OPTIONS http://service-a.t.nova:8443/v1/orders/1 HTTP/1.1\r\nHost: a\r\nX-Nova-Probe: 1\r\n\r\n";
+    assert_eq!(node.send_egress(request).status, 200);
+    assert_eq!(node.app_requests().len(), 1, "the callee should decide and forward the request");
 }
 
 /// Checks that `provoke` closes a supervisor's connection, but not while a request may arrive without a probe.

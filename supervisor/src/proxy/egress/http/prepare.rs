@@ -135,8 +135,11 @@ impl Connection {
 
         let refusal = query.refusals.pop();
 
-        // A workload's supervisor removes these itself, unless its port trusts the caller as a proxy.
-        if !is_to_workload {
+        // A workload's supervisor removes the identity headers itself, unless its port trusts the caller as a proxy.
+        // It takes nova's own for those of this supervisor.
+        if is_to_workload {
+            headers::strip_internal_headers(head.headers_mut());
+        } else {
             headers::strip_identity_headers(head.headers_mut(), trusted_headers);
         }
 
