@@ -21,7 +21,7 @@ use super::balance::Peer;
 use super::keepalive::{Keepalive, KeepaliveAction, PROBE_TIMEOUT, TICK_INTERVAL};
 use crate::cause::log_cause;
 use crate::endpoint::quota::Lease;
-use crate::limits::memory;
+use crate::limits::memory::{self, RESET_STREAM_TIMEOUT};
 use crate::net::liveness::SendBacklog;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::protocol::preamble::PROBE_AFTER;
@@ -34,8 +34,7 @@ const MAX_STREAMS: usize = 100;
 /// A connection carries the cancellations of many clients, which a server would take for a Rapid Reset attack. With
 /// [`MAX_STREAMS`] still open, the total stays below the 200 that Netty allows at once.
 const MAX_RESETS: u32 = 64;
-/// How long, and for how many cancelled streams, h2 ignores late frames instead of answering each with another reset.
-const RESET_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
+/// For how many cancelled streams h2 ignores late frames instead of answering each with another reset.
 const MAX_RESET_STREAMS: usize = 2 * MAX_STREAMS;
 /// Per-stream receive window: the response bytes a server may send before the client reads any.
 const STREAM_WINDOW: u32 = 256 * 1024;

@@ -19,6 +19,8 @@ use super::sources::{CHARGE_GRANULARITY, EndpointMemory, SourceMemory};
 pub(crate) const OVER_BUDGET_TIMEOUT: Duration = Duration::from_secs(10);
 /// Fallback for tasks that do not await [`until_over_budget_timeout`]: their reads fail after this long.
 const READ_FAILURE_TIMEOUT: Duration = Duration::from_secs(11);
+/// How long h2 ignores the late frames of a stream that it has reset. They can wait for as long as reads are paused.
+pub(crate) const RESET_STREAM_TIMEOUT: Duration = Duration::from_secs(3 * OVER_BUDGET_TIMEOUT.as_secs());
 
 thread_local! {
     /// The account of the task being polled.

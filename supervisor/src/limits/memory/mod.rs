@@ -29,8 +29,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 pub(crate) use self::connection::{
-    MemoryAccount, is_over_budget, is_scarce, poll_budget, tick, uncharged, until_over_budget_timeout,
-    with_current_account, with_new_account,
+    MemoryAccount, RESET_STREAM_TIMEOUT, is_over_budget, is_scarce, poll_budget, tick, uncharged,
+    until_over_budget_timeout, with_current_account, with_new_account,
 };
 pub(crate) use self::host::{connection_memory_limit, trim_periodically};
 pub(crate) use self::sources::EndpointMemory;

@@ -32,7 +32,7 @@ use crate::cause::log_cause;
 use crate::conn::HttpLimits;
 use crate::conn::body::InboundBody;
 use crate::conn::{CloseWatcher, ConnectionEvent};
-use crate::limits::memory;
+use crate::limits::memory::{self, RESET_STREAM_TIMEOUT};
 use crate::limits::time_slice::{Limited, TimeSlice};
 use crate::net::stream::PrefixedStream;
 use crate::sync::WakeFilter;
@@ -136,6 +136,7 @@ fn builder(limits: &HttpLimits) -> Builder {
         .max_pending_accept_reset_streams(usize::MAX)
         // Late frames for a stream that h2 has forgotten count as client errors.
         .max_concurrent_reset_streams(limits.max_streams as usize)
+        .reset_stream_duration(RESET_STREAM_TIMEOUT)
         .max_local_error_reset_streams(Some(MAX_LOCAL_RESETS));
 
     builder
