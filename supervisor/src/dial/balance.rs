@@ -12,6 +12,7 @@ use futures_util::FutureExt;
 use nova_audit::SkipAction;
 
 use super::Dialer;
+use super::keepalive::PROBE_TIMEOUT;
 use crate::audit::Entry;
 use crate::authz::Permit;
 use crate::endpoint::Endpoint;
@@ -90,6 +91,39 @@ impl Peer {
     /// Returns whether the address has left its workload, or another connection to it has died.
     pub(super) fn is_retired(&self) -> bool {
         self.epoch != self.address.epoch()
+    }
+}
+
+/// A guard for the probe of an idle connection. Unless it is finished, dropping it counts against the address.
+///
+/// A client may give up before its probe times out, so the waits of unanswered probes add up.
+pub(super) struct PendingProbe<'a> {
+    peer: Option<&'a Peer>,
+    started_at: Instant,
+}
+
+impl<'a> PendingProbe<'a> {
+    pub(super) fn start(peer: Option<&'a Peer>) -> Self {
+        Self { peer, started_at: Instant::now() }
+    }
+
+    /// Records that the server has answered, or else closed the connection, and returns `is_alive`.
+    pub(super) fn finish(&mut self, is_alive: bool) -> bool {
+        if let Some(peer) = self.peer.take().filter(|_| is_alive) {
+            peer.address.forget_abandoned();
+        }
+        is_alive
+    }
+}
+
+impl Drop for PendingProbe<'_> {
+    fn drop(&mut self) {
+        // An earlier probe may already have retired this connection, and the address may have newer ones.
+        if let Some(peer) = self.peer.filter(|peer| !peer.is_retired())
+            && peer.address.report_abandoned(self.started_at.elapsed()) >= PROBE_TIMEOUT
+        {
+            peer.address.report_dead();
+        }
     }
 }
 

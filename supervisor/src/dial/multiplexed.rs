@@ -17,7 +17,7 @@ use nova_framing::{CountedIo, OpenedStreams, PeerRole};
 use tokio::sync::Notify;
 
 use super::UpstreamProtocol;
-use super::balance::Peer;
+use super::balance::{Peer, PendingProbe};
 use super::keepalive::{Keepalive, KeepaliveAction, PROBE_TIMEOUT, TICK_INTERVAL};
 use crate::cause::log_cause;
 use crate::endpoint::quota::Lease;
@@ -284,7 +284,7 @@ impl ConnectionState {
         let mut keepalive = Keepalive::new(self.callee.is_some());
         loop {
             if tokio::time::timeout(TICK_INTERVAL, self.probe_started.notified()).await.is_ok() {
-                let is_alive = keepalive.try_probe(self.streams.take_activity()) && answers_ping(&mut pings).await;
+                let is_alive = keepalive.try_probe(self.streams.take_activity()) && self.answers_ping(&mut pings).await;
                 self.end_probe(is_alive);
                 continue;
             }
@@ -303,6 +303,14 @@ impl ConnectionState {
                 Some(KeepaliveAction::Close) => return,
             }
         }
+    }
+
+    async fn answers_ping(&self, pings: &mut PingPong) -> bool {
+        send_ping(pings);
+
+        let mut pending = PendingProbe::start(self.peer.as_ref());
+        let pong = tokio::time::timeout(PROBE_TIMEOUT, poll_fn(|cx| pings.poll_pong(cx))).await;
+        pong.is_ok_and(|pong| pending.finish(pong.is_ok()))
     }
 
     fn end_probe(&self, is_alive: bool) {
@@ -325,11 +333,6 @@ impl ConnectionState {
 fn send_ping(pings: &mut PingPong) {
     let _ = pings.poll_pong(&mut Context::from_waker(Waker::noop()));
     let _ = pings.send_ping(Ping::opaque());
-}
-
-async fn answers_ping(pings: &mut PingPong) -> bool {
-    send_ping(pings);
-    matches!(tokio::time::timeout(PROBE_TIMEOUT, poll_fn(|cx| pings.poll_pong(cx))).await, Ok(Ok(_)))
 }
 
 /// Drives a connection that assumes a stream limit of zero, and returns whether the server's SETTINGS raise it in time.

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 pub(crate) use self::direct::DirectRequest;
 pub(crate) use self::via_hyper::HyperRequest;
-use super::balance::Peer;
+use super::balance::{Peer, PendingProbe};
 use super::http1::Http1Connection;
 use super::http2::InterimHandler;
 use super::keepalive::PROBE_TIMEOUT;
@@ -151,10 +151,13 @@ impl HttpUpstream {
     }
 
     /// Returns whether the server still answers on the connection. One that a firewall or a load balancer has dropped
-    /// would otherwise take a request that cannot be sent again.
+    /// would otherwise take a request that cannot be sent again. If the probe times out, the address is ejected.
     pub(crate) async fn probe(&mut self) -> bool {
         let is_alive = match &mut self.kind {
-            UpstreamKind::Http1 { connection, .. } => timeout(PROBE_TIMEOUT, connection.probe()).await.unwrap_or(false),
+            UpstreamKind::Http1 { connection, .. } => {
+                let mut pending = PendingProbe::start(self.peer.as_ref());
+                timeout(PROBE_TIMEOUT, connection.probe()).await.is_ok_and(|is_alive| pending.finish(is_alive))
+            }
             UpstreamKind::Http2 { connection, .. } => connection.wait_for_probe().await,
         };
         is_alive && Instant::now() < self.expires_at

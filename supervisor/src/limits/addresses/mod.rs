@@ -253,6 +253,11 @@ impl Address {
     pub(crate) fn report_success(&self) {
         self.successes.fetch_add(1, Ordering::Relaxed);
         self.is_ejected.store(false, Ordering::Relaxed);
+        self.forget_abandoned();
+    }
+
+    /// Resets the total of [`Address::report_abandoned`], because the server has answered.
+    pub(crate) fn forget_abandoned(&self) {
         *lock(&self.abandoned) = Duration::ZERO;
     }
 
