@@ -143,19 +143,22 @@ impl Endpoint {
         !self.share.may_keep_borrowing() || self.memory.is_scarce(Source::GUEST)
     }
 
-    /// Returns whether capacity is scarce enough that connections in direction `flow` should close after their response
-    /// instead of being kept alive.
-    pub(crate) fn is_crowded(&self, flow: Flow) -> bool {
-        self.is_nearly_full() || (flow == Flow::FromGuest && self.links.is_crowded())
+    /// Evicts idle connections if capacity is scarce. Returns `false` if there are none, in which case connections in
+    /// direction `flow` should close after their response instead of being kept alive.
+    pub(crate) fn make_room(&self, flow: Flow) -> bool {
+        let surplus = self.surplus_connections();
+        let has_room = surplus == 0 || self.evictable.shed_idle(surplus);
+        has_room && !(flow == Flow::FromGuest && self.links.is_crowded())
     }
 
     /// Returns whether the endpoint and the process are both well below their connection limits.
     pub(crate) fn has_headroom(&self) -> bool {
-        !self.is_nearly_full() && self.share.may_keep_borrowing()
+        self.surplus_connections() == 0 && self.share.may_keep_borrowing()
     }
 
-    fn is_nearly_full(&self) -> bool {
-        self.open_connections() >= self.max_connections().div_ceil(4) * 3
+    /// Returns how many connections must close for the endpoint to be below three quarters of its limit.
+    fn surplus_connections(&self) -> usize {
+        (self.open_connections() + 1).saturating_sub(self.max_connections().div_ceil(4) * 3)
     }
 }
 

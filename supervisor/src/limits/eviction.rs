@@ -3,12 +3,15 @@
 //! A connection is idle before its first request and between requests. The source with the most candidates loses its
 //! oldest one.
 //!
+//! An endpoint that is only crowded sheds the connections that have been idle for longest, and none that was just in
+//! use. Its client is probably about to send another request, which the close would cross.
+//!
 //! An eviction scan parks the busy connections it finds, so each is examined only once, and they rejoin when they
 //! become idle. Only rejoining takes the lock; other requests just update a per-connection atomic.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU8, AtomicU64};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -20,6 +23,11 @@ use crate::sync::lock;
 
 /// Minimum age before a connection is evicted for another from the same source, so that a burst does not evict itself.
 const MIN_AGE_FOR_SELF_EVICTION: Duration = Duration::from_secs(1);
+
+/// Minimum idle time of a connection that is shed. A calling supervisor probes such a connection before it uses it.
+const MIN_IDLE_TIME_FOR_SHEDDING: Duration = Duration::from_secs(2);
+/// Minimum time between two searches for connections to shed, each of which visits all candidates.
+const SHEDDING_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Connection states. `PARKED` is a busy connection that a scan has removed from the candidates.
 const IDLE: u8 = 0;
@@ -37,12 +45,21 @@ struct State {
     parked: HashMap<u64, Candidate>,
     /// The most recently assigned ID. IDs increase, so they order connections by age.
     last_id: u64,
+    /// The time of the last search for connections to shed, and whether it found any.
+    last_shedding: Option<(Instant, bool)>,
 }
 
 struct Candidate {
-    registered_at: Instant,
     evict_tx: oneshot::Sender<()>,
-    state: Arc<AtomicU8>,
+    usage: Arc<Usage>,
+}
+
+/// The state that a connection shares with the set.
+struct Usage {
+    state: AtomicU8,
+    registered_at: Instant,
+    /// When the connection last became idle, in milliseconds after `registered_at`.
+    idle_since_ms: AtomicU64,
 }
 
 /// A handle for marking a connection busy, which protects it from eviction.
@@ -51,7 +68,7 @@ pub(crate) struct ActivityHandle {
     eviction_set: Arc<EvictionSet>,
     source: Source,
     id: u64,
-    state: Arc<AtomicU8>,
+    usage: Arc<Usage>,
 }
 
 /// A connection's registration as an eviction candidate, removed on drop.
@@ -63,8 +80,9 @@ pub(crate) struct EvictionHandle {
 impl EvictionSet {
     pub(crate) fn register(self: &Arc<Self>, source: Source) -> EvictionHandle {
         let (tx, rx) = oneshot::channel();
-        let state = Arc::<AtomicU8>::default();
-        let candidate = Candidate { registered_at: Instant::now(), evict_tx: tx, state: Arc::clone(&state) };
+        let usage = Usage { state: IDLE.into(), registered_at: Instant::now(), idle_since_ms: AtomicU64::new(0) };
+        let usage = Arc::new(usage);
+        let candidate = Candidate { evict_tx: tx, usage: Arc::clone(&usage) };
         let mut inner = lock(&self.inner);
         inner.last_id += 1;
         let id = inner.last_id;
@@ -72,7 +90,7 @@ impl EvictionSet {
         drop(inner);
 
         EvictionHandle {
-            activity: ActivityHandle { eviction_set: Arc::clone(self), source, id, state },
+            activity: ActivityHandle { eviction_set: Arc::clone(self), source, id, usage },
             evict_rx: Some(rx),
         }
     }
@@ -93,7 +111,7 @@ impl EvictionSet {
         let Some((holder, candidates)) = largest else { return };
         let Some(first) = candidates.first_entry() else { return };
 
-        if *holder != source || first.get().registered_at.elapsed() >= MIN_AGE_FOR_SELF_EVICTION {
+        if *holder != source || first.get().usage.registered_at.elapsed() >= MIN_AGE_FOR_SELF_EVICTION {
             // The connection may already have closed.
             let _ = first.remove().evict_tx.send(());
         }
@@ -106,20 +124,56 @@ impl EvictionSet {
 
         if let Some(candidates) = inner.by_source.get_mut(&source)
             && let Some(first) = candidates.first_entry()
-            && first.get().registered_at.elapsed() >= MIN_AGE_FOR_SELF_EVICTION
+            && first.get().usage.registered_at.elapsed() >= MIN_AGE_FOR_SELF_EVICTION
         {
             // The connection may already have closed.
             let _ = first.remove().evict_tx.send(());
         }
     }
+
+    /// Evicts up to `count` connections that have been idle for a while, and returns whether there were any.
+    ///
+    /// Evicted connections take a moment to close, so a call that closely follows another only repeats its result.
+    pub(crate) fn shed_idle(&self, count: usize) -> bool {
+        let now = Instant::now();
+        let mut inner = lock(&self.inner);
+        if let Some((searched_at, has_shed)) = inner.last_shedding
+            && now < searched_at + SHEDDING_INTERVAL
+        {
+            return has_shed;
+        }
+
+        let idle = inner.longest_idle(now, count);
+        for (source, id) in &idle {
+            if let Some(candidate) = inner.by_source.get_mut(source).and_then(|candidates| candidates.remove(id)) {
+                // The connection may already have closed.
+                let _ = candidate.evict_tx.send(());
+            }
+        }
+
+        inner.last_shedding = Some((now, !idle.is_empty()));
+        !idle.is_empty()
+    }
 }
 
 impl State {
+    /// Returns up to `count` candidates that may be shed.
+    fn longest_idle(&self, now: Instant, count: usize) -> Vec<(Source, u64)> {
+        let mut idle = Vec::new();
+        for (source, candidates) in &self.by_source {
+            let times = candidates.iter().filter_map(|(id, it)| Some((it.usage.idle_since()?, *source, *id)));
+            idle.extend(times.filter(|(since, ..)| *since + MIN_IDLE_TIME_FOR_SHEDDING <= now));
+        }
+
+        idle.sort_unstable_by_key(|(since, ..)| *since);
+        idle.into_iter().take(count).map(|(_, source, id)| (source, id)).collect()
+    }
+
     /// Parks busy connections at the front of each source's list, and removes sources that have none left.
     fn park_busy(&mut self) {
         self.by_source.retain(|_, candidates| {
             while let Some(first) = candidates.first_entry()
-                && first.get().state.compare_exchange(BUSY, PARKED, Relaxed, Relaxed).is_ok()
+                && first.get().usage.state.compare_exchange(BUSY, PARKED, Relaxed, Relaxed).is_ok()
             {
                 let (id, candidate) = first.remove_entry();
                 self.parked.insert(id, candidate);
@@ -129,12 +183,26 @@ impl State {
     }
 }
 
+impl Usage {
+    fn idle_since(&self) -> Option<Instant> {
+        let is_idle = self.state.load(Relaxed) == IDLE;
+        is_idle.then(|| self.registered_at + Duration::from_millis(self.idle_since_ms.load(Relaxed)))
+    }
+}
+
 impl ActivityHandle {
     /// Marks the connection busy or idle. Only the connection's own task may call this.
     pub(crate) fn set_busy(&self, is_busy: bool) {
-        let state = if is_busy { BUSY } else { IDLE };
-        let unchanged = (self.state.load(Relaxed) == IDLE) == (state == IDLE);
-        if !unchanged && self.state.swap(state, Relaxed) == PARKED {
+        let Usage { state, registered_at, idle_since_ms } = &*self.usage;
+        if (state.load(Relaxed) != IDLE) == is_busy {
+            return;
+        }
+
+        if !is_busy {
+            idle_since_ms.store(u64::try_from(registered_at.elapsed().as_millis()).unwrap_or(0), Relaxed);
+        }
+
+        if state.swap(if is_busy { BUSY } else { IDLE }, Relaxed) == PARKED {
             let mut inner = lock(&self.eviction_set.inner);
             if let Some(candidate) = inner.parked.remove(&self.id) {
                 inner.by_source.entry(self.source).or_default().insert(self.id, candidate);
@@ -238,26 +306,44 @@ mod tests {
         assert!(was_evicted || first.evicted().now_or_never().is_some());
     }
 
-    #[test]
-    fn evict_own_spares_other_sources() {
+    #[tokio::test(start_paused = true)]
+    async fn evict_own_spares_other_sources() {
         let eviction_set = Arc::<EvictionSet>::default();
-        let start = Instant::now();
-
         let mut handles = [2, 2, 1].map(|last_octet| eviction_set.register(source(last_octet)));
         let mut evict = || {
             eviction_set.evict_own(source(1));
             handles.iter_mut().position(|entry| entry.evicted().now_or_never().is_some())
         };
+        assert_eq!(evict(), None, "a burst should not evict itself");
 
-        let early = evict();
-        assert!(early.is_none() || start.elapsed() >= MIN_AGE_FOR_SELF_EVICTION, "a burst should not evict itself");
+        tokio::time::advance(MIN_AGE_FOR_SELF_EVICTION).await;
+        assert_eq!(evict(), Some(2));
+        assert_eq!(evict(), None);
+    }
 
-        let long_ago = Instant::now().checked_sub(MIN_AGE_FOR_SELF_EVICTION).unwrap();
-        for candidate in lock(&eviction_set.inner).by_source.values_mut().flat_map(BTreeMap::values_mut) {
-            candidate.registered_at = long_ago;
+    #[tokio::test(start_paused = true)]
+    async fn sheds_longest_idle_first() {
+        let eviction_set = Arc::<EvictionSet>::default();
+        let mut handles = [(); 4].map(|()| eviction_set.register(source(1)));
+        let [busy, recent, earlier, _] = handles.each_ref().map(EvictionHandle::activity);
+        let mut shed = |count| {
+            let has_shed = eviction_set.shed_idle(count);
+            (has_shed, handles.iter_mut().position(|entry| entry.evicted().now_or_never().is_some()))
+        };
+
+        busy.set_busy(true);
+        for connection in [earlier, recent] {
+            connection.set_busy(true);
+            tokio::time::advance(MIN_IDLE_TIME_FOR_SHEDDING).await;
+            connection.set_busy(false);
         }
 
-        assert_eq!(early.or_else(&mut evict), Some(2));
-        assert_eq!(evict(), None);
+        assert_eq!(shed(1), (true, Some(3)));
+        assert_eq!(shed(1), (true, None), "the evicted connection may still be open");
+
+        for expected in [(true, Some(2)), (false, None)] {
+            tokio::time::advance(SHEDDING_INTERVAL).await;
+            assert_eq!(shed(4), expected);
+        }
     }
 }

@@ -371,7 +371,7 @@ async fn forward<R: OutboundRequest>(
     let result = pin!(copy::forward(forward, exchange, is_websocket, connect)).instrument(span).await;
 
     // When connections are queued for admission, do not hold a reservation while idle.
-    if side.endpoint().is_crowded(side.flow()) || side.should_reconnect() {
+    if !side.endpoint().make_room(side.flow()) || side.should_reconnect() {
         call.close_after_response();
     }
 
