@@ -94,6 +94,12 @@ impl OpenedStreams {
         self.0.borrow_mut().take_activity()
     }
 
+    /// Returns whether the server's GOAWAY arrived before the HEADERS of `stream` were written.
+    #[inline]
+    pub fn follows_goaway(&self, stream: u32) -> bool {
+        self.0.borrow().follows_goaway(stream)
+    }
+
     /// Returns whether the server has ended `stream`.
     #[inline]
     pub fn has_ended(&self, stream: u32) -> bool {

@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -11,6 +12,7 @@ use h2::client::SendRequest;
 use http::{HeaderMap, Request, Response, StatusCode};
 use hyper::body::Body;
 use nova_framing::OpenedStreams;
+use tokio::time::timeout;
 
 use crate::cause::log_cause;
 use crate::conn::body::{H2ResponseBody, RequestBody, UpstreamBody};
@@ -18,6 +20,8 @@ use crate::conn::body::{H2ResponseBody, RequestBody, UpstreamBody};
 /// Number of body frames that are queued without waiting for send capacity, which h2 assigns only once it has written
 /// the head. A unary call, which is one message and possibly an empty last frame, then needs one write.
 const EAGER_FRAMES: usize = 2;
+/// How long the rest of a body waits for the GOAWAY that excludes its stream, which takes one round trip.
+const FINAL_GOAWAY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A callback that receives interim (1xx) responses in order.
 pub trait InterimHandler: Fn(StatusCode, &HeaderMap) + Clone + Send + Sync + 'static {}
@@ -48,11 +52,29 @@ impl RequestStream {
         streams.watch_upload(stream.stream_id().as_u32());
         Self { stream, streams: streams.clone() }
     }
+
+    fn id(&self) -> u32 {
+        self.stream.stream_id().as_u32()
+    }
+
+    /// Waits until h2 has written the head, and until the server has had time to refuse a head that followed its GOAWAY.
+    ///
+    /// A graceful shutdown ends with the answer to a PING, which h2 writes before any queued head. Such a request can
+    /// be retried only while little of its body has been read.
+    async fn until_opened(&mut self) -> Result<(), h2::Error> {
+        poll_fn(|cx| poll_send_capacity(&mut self.stream, cx)).await?;
+        if self.streams.follows_goaway(self.id()) {
+            // The next frame finds the reset. Without one, the server has accepted the stream after all.
+            let _ = Box::pin(timeout(FINAL_GOAWAY_TIMEOUT, poll_fn(|cx| self.stream.poll_reset(cx)))).await;
+        }
+
+        Ok(())
+    }
 }
 
 impl Drop for RequestStream {
     fn drop(&mut self) {
-        let id = self.stream.stream_id().as_u32();
+        let id = self.id();
         if self.streams.is_upload_unsent(id) {
             self.stream.send_reset(h2::Reason::CANCEL);
         }
@@ -106,17 +128,22 @@ pub(super) async fn send_request(
 
 /// Sends `body`, and then holds the stream until this future is dropped with its exchange.
 async fn send_body(body: RequestBody, mut request: RequestStream) {
-    send_frames(body, &mut request.stream).await;
+    // An error means that the stream has closed. The response future reports the cause.
+    let _ = send_frames(body, &mut request).await;
     std::future::pending().await
 }
 
-async fn send_frames(body: RequestBody, stream: &mut SendStream<Bytes>) {
+async fn send_frames(body: RequestBody, request: &mut RequestStream) -> Result<(), h2::Error> {
     let mut body = pin!(body);
-    let mut sent = 0;
-    // An error means that the stream has closed. The response future reports the cause.
-    while let Ok(true) = send_next_frame(body.as_mut(), stream, sent >= EAGER_FRAMES).await {
-        sent += 1;
+    for _ in 0..EAGER_FRAMES {
+        if !send_next_frame(body.as_mut(), &mut request.stream, false).await? {
+            return Ok(());
+        }
     }
+
+    request.until_opened().await?;
+    while send_next_frame(body.as_mut(), &mut request.stream, true).await? {}
+    Ok(())
 }
 
 /// Sends the next body frame. Returns whether more may follow.

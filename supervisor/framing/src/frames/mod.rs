@@ -84,6 +84,7 @@ const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
+const GOAWAY: u8 = 7;
 const CONTINUATION: u8 = 9;
 /// A frame type that receivers discard (RFC 9113, section 5.5).
 const UNASSIGNED: u8 = 0xff;
@@ -128,6 +129,8 @@ pub struct FrameTracker {
     idle_resets: Vec<usize>,
     /// The highest stream ID opened by the client side.
     highest_stream_id: u32,
+    /// The value of `highest_stream_id` when the first GOAWAY arrived.
+    last_id_before_goaway: Option<u32>,
     /// Streams that h2 rejected before they became requests.
     rejected: VecDeque<(u32, StreamRejection)>,
     /// Streams on which the server has sent END_STREAM.
@@ -162,6 +165,7 @@ impl FrameTracker {
             unanswered: BTreeMap::new(),
             idle_resets: Vec::new(),
             highest_stream_id: 0,
+            last_id_before_goaway: None,
             rejected: VecDeque::new(),
             ended: BTreeSet::new(),
             unsent_ends: BTreeSet::new(),
@@ -216,6 +220,7 @@ impl FrameTracker {
             match kind {
                 HEADERS if self.peer == PeerRole::Client => self.on_client_headers(stream, flags, now),
                 CONTINUATION => self.on_continuation(stream, flags),
+                GOAWAY => _ = self.last_id_before_goaway.get_or_insert(self.highest_stream_id),
                 RST_STREAM if FRAME_HEADER_LEN + length == RST_STREAM_LEN && self.is_idle(stream) => {
                     // The type has already gone to h2 if it was in the previous read.
                     let frame_end = read_len - bytes.len();
@@ -322,6 +327,10 @@ impl FrameTracker {
     /// Returns the highest stream ID opened so far, or 0.
     pub fn highest_stream_id(&self) -> u32 {
         self.highest_stream_id
+    }
+
+    pub(crate) fn follows_goaway(&self, stream: u32) -> bool {
+        self.last_id_before_goaway.is_some_and(|last_id| stream > last_id)
     }
 
     /// Returns whether the server has sent END_STREAM on `stream`. h2 loses this information if a reset follows.
