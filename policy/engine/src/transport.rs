@@ -172,7 +172,9 @@ pub fn plaintext_handling(data: &NodeData, input: &Input, target: &EgressTarget)
         return PlaintextHandling::AddTls;
     }
 
-    let is_named = tunnels.iter().any(|own| own.specificity() == Specificity::Exact);
+    // A rule for a range has no `tls` key, so it carries plaintext with or without an `http` block.
+    let is_range = matches!(target, EgressTarget::Cidr { .. });
+    let is_named = is_range || tunnels.iter().any(|own| own.specificity() == Specificity::Exact);
     let is_audited = port != HTTPS_PORT && data.is_open_in_audit_mode(input);
     if port == HTTP_PORT || is_named || (is_audited && tunnels.is_empty()) {
         PlaintextHandling::Forward

@@ -124,17 +124,20 @@ impl Grant {
         scope::covers(&self.rule, &other.rule) && (self.id == other.id || !(is_wider_host && has_settings))
     }
 
-    /// Returns whether the rule forwards the app's own TLS to a host or an address range that is no wildcard.
+    /// Returns whether the rule neither adds nor requires TLS by default: it is for an address range, or forwards the
+    /// app's own TLS to a host that is no wildcard.
     pub(super) fn is_named_passthrough(&self) -> bool {
-        self.rule.tls == UpstreamTls::Passthrough && self.rule.to.specificity() == Specificity::Exact
+        let is_named = self.rule.to.specificity() == Specificity::Exact;
+        matches!(self.rule.to, Destination::Cidr { .. }) || (self.rule.tls == UpstreamTls::Passthrough && is_named)
     }
 
     pub(super) fn plaintext(&self) -> Plaintext {
         let is_tls_port = self.rule.to.tcp_port().is_some_and(|port| port != HTTP_PORT);
 
         match self.rule.tls {
+            _ if self.is_named_passthrough() => Plaintext::UnlessTlsIsAdded,
             UpstreamTls::None | UpstreamTls::Optional => Plaintext::Always,
-            UpstreamTls::Passthrough if !self.is_named_passthrough() && is_tls_port => Plaintext::Never,
+            UpstreamTls::Passthrough if is_tls_port => Plaintext::Never,
             UpstreamTls::Passthrough => Plaintext::UnlessTlsIsAdded,
             UpstreamTls::Originate => Plaintext::Never,
         }
