@@ -352,6 +352,10 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
              normal for a spare connection in a pool.",
         ),
         Reason::BodyTimeout => String::from("The app stopped sending the request body."),
+        Reason::UploadCut => String::from(
+            "The server responded before it had the whole request body, and the rest never reached it. The server or \
+             the client closed, or the upload stalled.",
+        ),
         Reason::BodyTooLarge => String::from("The request body is too large to be checked."),
         Reason::MaxLifetime => {
             String::from("The connection was closed when it reached the endpoint's maximum lifetime.")

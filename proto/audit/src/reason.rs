@@ -149,6 +149,8 @@ pub enum Reason {
     IdleTimeout,
     /// The request body stalled.
     BodyTimeout,
+    /// The response was complete, but the upstream was not sent the whole request body.
+    UploadCut,
     /// The request body must be buffered for its credential or a tool rule, and exceeds the endpoint's limit.
     BodyTooLarge,
     /// The connection reached its maximum lifetime.
@@ -240,6 +242,7 @@ impl Reason {
             | Self::UpstreamIdentity
             | Self::UpstreamClosed
             | Self::UpstreamCancelled
+            | Self::UploadCut
             | Self::Reset => PublicReason::UpstreamFailed,
             Self::UpstreamMalformed => PublicReason::BadResponse,
         }

@@ -95,7 +95,9 @@ impl RequestEnd {
             return Some(RequestResult::Failure);
         }
 
-        let is_complete = self.close == Some(Reason::Done) || self.status == Some(SWITCHING_PROTOCOLS);
+        // A server may have no use for the rest of an upload, as when it ends a gRPC stream.
+        let is_complete =
+            matches!(self.close, Some(Reason::Done | Reason::UploadCut)) || self.status == Some(SWITCHING_PROTOCOLS);
         if is_complete && grpc_status != Some(GrpcStatus::Cancelled) {
             Some(RequestResult::Success)
         } else {

@@ -29,7 +29,7 @@ pub struct CountedIo<S> {
     flood_signal: FloodSignal,
     closing: Option<LingeringClose>,
     socket_names: Option<Box<AuthorityRewriter>>,
-    #[allow(dead_code, reason = "dropped after the stream")]
+    /// Dropped after the stream.
     guard: Option<Box<dyn Any>>,
 }
 
@@ -118,6 +118,11 @@ impl OpenedStreams {
         self.0.borrow().is_upload_unsent(stream)
     }
 
+    /// Resolves to `true` once the end of a tracked body has been written, or to `false` if the connection closes first.
+    pub fn poll_upload_sent(&self, stream: u32, cx: &Context<'_>) -> Poll<bool> {
+        self.0.borrow_mut().poll_upload_sent(stream, cx.waker())
+    }
+
     /// Stops tracking the request body of `stream`.
     #[inline]
     pub fn forget_upload(&self, stream: u32) {
@@ -148,8 +153,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
 
     /// Rewrites authorities that contain a socket path, which clients on a Unix socket may send instead of a host.
     #[must_use]
-    pub fn with_socket_name_rewriting(self) -> Self {
-        Self { socket_names: Some(Box::default()), ..self }
+    pub fn with_socket_name_rewriting(mut self) -> Self {
+        self.socket_names = Some(Box::default());
+        self
     }
 
     /// Scales the frame budgets to a client's streams.
@@ -161,8 +167,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
 
     /// Ties the lifetime of `guard` to this transport, which h2 owns in a separate task.
     #[must_use]
-    pub fn with_guard(self, guard: impl Any) -> Self {
-        Self { guard: Some(Box::new(guard)), ..self }
+    pub fn with_guard(mut self, guard: impl Any) -> Self {
+        self.guard = Some(Box::new(guard));
+        self
     }
 
     /// Returns a handle to the streams that never reached the service.
@@ -178,6 +185,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
     /// Returns a handle that tells whether a flood has ended the connection.
     pub fn flood_signal(&self) -> FloodSignal {
         self.flood_signal.clone()
+    }
+}
+
+impl<S> Drop for CountedIo<S> {
+    fn drop(&mut self) {
+        self.frames.borrow_mut().on_closed();
     }
 }
 

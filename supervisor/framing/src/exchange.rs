@@ -25,8 +25,6 @@ pub struct ExchangeTracker {
     current_response: Option<RequestKind>,
     limits: MessageLimits,
     saw_close_delimited: bool,
-    /// Set if a response finished before its request, whose remainder would then be parsed as the next request.
-    saw_early_response: bool,
     replacement: Option<Replacement>,
 }
 
@@ -45,7 +43,6 @@ impl ExchangeTracker {
             current_response: None,
             limits,
             saw_close_delimited: false,
-            saw_early_response: false,
             replacement: None,
         }
     }
@@ -136,7 +133,6 @@ impl ExchangeTracker {
     }
 
     fn on_response_end(&mut self) {
-        self.saw_early_response |= self.pending.is_empty() && !self.requests.between_messages();
         match self.current_response.take() {
             Some(RequestKind::Upgrade) => self.requests.resume(),
             Some(RequestKind::Connect) => self.requests.close(),
@@ -176,7 +172,7 @@ impl ExchangeTracker {
         self.requests.is_raw() || self.responses.is_raw()
     }
 
-    /// Returns whether the connection can carry another request.
+    /// Returns whether the connection can carry another request, once the current one has been sent in full.
     ///
     /// This requires that every response was complete, that none was close-delimited, and that no message had a body
     /// that its recipient may have ignored.
@@ -184,7 +180,6 @@ impl ExchangeTracker {
     pub fn is_reusable(&self) -> bool {
         !self.is_raw()
             && !self.saw_close_delimited
-            && !self.saw_early_response
             && !self.requests.has_ambiguous_body()
             && !self.responses.has_ambiguous_body()
             && self.requests.rejection().is_none()

@@ -14,6 +14,8 @@ struct HandleState {
     awaits_request_body: AtomicBool,
     is_idle: AtomicBool,
     lingers_long: AtomicBool,
+    is_request_sent: AtomicBool,
+    has_peer_stopped_reading: AtomicBool,
     write_count: AtomicU32,
     diagnostic: OnceLock<RejectionDiagnostic>,
     decision_id: OnceLock<String>,
@@ -55,7 +57,7 @@ impl ValidatorHandle {
 
     /// Returns whether the only outstanding request is still being received.
     ///
-    /// A response that starts now must be the connection's last, because later bytes may belong to that request.
+    /// Unless the rest of that request is going to be read, a response that starts now must be the connection's last.
     #[inline]
     pub fn awaits_request_body(&self) -> bool {
         self.0.awaits_request_body.load(Relaxed)
@@ -72,10 +74,32 @@ impl ValidatorHandle {
         self.0.is_idle.store(is_idle, Relaxed);
     }
 
-    /// Lets a client finish sending its body before the connection closes, as it could without a proxy. Many clients
-    /// read no response before that. Call this only for a request that was allowed.
-    pub fn extend_lingering_close(&self) {
-        self.0.lingers_long.store(true, Relaxed);
+    /// Returns whether the last request to a server has been written and flushed to its end.
+    #[inline]
+    pub fn is_request_sent(&self) -> bool {
+        self.0.is_request_sent.load(Relaxed)
+    }
+
+    #[inline]
+    pub(crate) fn set_request_sent(&self, is_sent: bool) {
+        self.0.is_request_sent.store(is_sent, Relaxed);
+    }
+
+    /// Returns whether a write to a server has failed, so that further output is discarded.
+    #[inline]
+    pub fn has_peer_stopped_reading(&self) -> bool {
+        self.0.has_peer_stopped_reading.load(Relaxed)
+    }
+
+    pub(crate) fn mark_peer_stopped_reading(&self) {
+        self.0.has_peer_stopped_reading.store(true, Relaxed);
+        self.mark_unusable();
+    }
+
+    /// Sets whether a client may finish sending its body before the connection closes, as it could without a proxy.
+    /// Many clients read no response before that. Enable this only for a request that was allowed.
+    pub fn set_long_lingering_close(&self, is_long: bool) {
+        self.0.lingers_long.store(is_long, Relaxed);
     }
 
     pub(crate) fn lingers_long(&self) -> bool {

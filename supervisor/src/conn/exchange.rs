@@ -1,8 +1,8 @@
 //! The lifetime of a forwarded HTTP request, for both directions and every pair of HTTP versions.
 //!
-//! An [`Exchange`] starts before the first byte is sent, and ends with the response. While it exists, its connection
-//! re-authorizes it on each policy change and its record is unwritten. Once it has ended, its request body yields
-//! nothing more, whichever task holds it.
+//! An [`Exchange`] starts before the first byte is sent, and ends once both the request and the response have, or
+//! either has failed. While it exists, its connection re-authorizes it on each policy change and its record is
+//! unwritten. Once it has ended, its request body yields nothing more, whichever task holds it.
 //!
 //! A peer decides how long an exchange lasts, and whether its task is polled at all. The thread's tick therefore logs
 //! those that are still in progress after [`OPEN_DELAY`].

@@ -39,15 +39,17 @@ impl ContinueSignal {
         self.transition(WAITING, RELEASED);
     }
 
-    /// Records a final response. If it is a rejection, a body that is still held is never sent.
-    pub(super) fn on_final_response(&self, is_rejection: bool) {
-        self.transition(WAITING, if is_rejection { REJECTED } else { RELEASED });
+    /// Records a final response, and returns whether the body was still held. After a rejection, it is then never sent.
+    pub(super) fn on_final_response(&self, is_rejection: bool) -> bool {
+        self.transition(WAITING, if is_rejection { REJECTED } else { RELEASED })
     }
 
-    fn transition(&self, from: u8, to: u8) {
-        if self.0.state.compare_exchange(from, to, Ordering::AcqRel, Ordering::Acquire).is_ok() {
+    fn transition(&self, from: u8, to: u8) -> bool {
+        let has_changed = self.0.state.compare_exchange(from, to, Ordering::AcqRel, Ordering::Acquire).is_ok();
+        if has_changed {
             self.0.waker.wake();
         }
+        has_changed
     }
 }
 

@@ -24,10 +24,10 @@ pub(crate) struct RequestBodyMeter {
 
 impl RequestBodyMeter {
     /// Records that the final response head has arrived. `rejected` is true if the upstream rejected the request.
-    pub(crate) fn on_response(&self, rejected: bool) {
-        if let Some(signal) = self.continue_signal.get() {
-            signal.on_final_response(rejected);
-        }
+    ///
+    /// Returns whether the body was still waiting for `100 Continue`.
+    pub(crate) fn on_response(&self, rejected: bool) -> bool {
+        self.continue_signal.get().is_some_and(|signal| signal.on_final_response(rejected))
     }
 
     /// Returns the handle that releases the body, if the client sent `Expect: 100-continue`.
@@ -41,7 +41,7 @@ impl RequestBodyMeter {
         self.bytes()
     }
 
-    /// Returns whether the entire body has been forwarded.
+    /// Returns whether the entire body has been read from the client.
     pub(crate) fn is_done(&self) -> bool {
         self.done.get()
     }

@@ -15,7 +15,7 @@ use crate::cause::log_cause;
 use crate::conn::reply::DECISION_ID;
 use crate::net::stream::{Stream, write_and_flush};
 use crate::protocol::message::Headers;
-use crate::protocol::preamble::{CALL_ID, Hello, REFUSAL, Refusal, Reply};
+use crate::protocol::preamble::{CALL_ID, Hello, REFUSAL, Refusal, Reply, UPLOADING};
 use crate::tls::{ALPN_NOVA, HandshakeError};
 
 /// Timeout for the callee's reply, which it sends within two seconds even if the connection is queued.
@@ -98,6 +98,11 @@ impl HttpUpstream {
     /// Returns whether these are the headers of any error response that the callee's supervisor generated.
     pub(crate) fn is_supervisor_error(&self, headers: &impl Headers) -> bool {
         self.is_supervisor() && headers.has(DECISION_ID)
+    }
+
+    /// Returns whether the callee's supervisor had not passed the whole request to its app when this response began.
+    pub(crate) fn is_callee_uploading(&self, headers: &impl Headers) -> bool {
+        self.is_supervisor() && headers.has(UPLOADING)
     }
 
     pub(super) fn is_supervisor(&self) -> bool {

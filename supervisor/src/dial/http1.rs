@@ -3,16 +3,19 @@
 //! A connection starts on the direct path. It moves to hyper and back between exchanges, whenever a request of the
 //! other path takes it from the pool.
 
+use std::cell::Cell;
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
-use http::{HeaderValue, Method, StatusCode, Uri, header};
+use futures_util::task::AtomicWaker;
+use http::{HeaderValue, Method, Response, StatusCode, Uri, Version, header};
 use hyper::client::conn::http1::{self, Parts, SendRequest};
 use hyper_util::rt::TokioIo;
 use nova_framing::direct::{Connection, Fields, RequestHead};
@@ -23,13 +26,14 @@ use tokio::task::JoinHandle;
 use tracing::Instrument;
 
 use crate::cause::log_cause;
-use crate::conn::body::RequestBody;
+use crate::conn::body::{RequestBody, Upload};
 use crate::conn::direct::{DirectConnection, Http1Io};
 use crate::conn::upgraded_stream;
 use crate::endpoint::quota::{Lease, SharedLease};
 use crate::limits::memory;
 use crate::net::liveness::SendBacklog;
 use crate::net::stream::{PrefixedStream, Stream};
+use crate::protocol::headers::has_connection_option;
 use crate::protocol::preamble::PROBE;
 use crate::tls::{Callee, until_distrusted};
 
@@ -46,6 +50,8 @@ pub(super) struct Http1Connection {
     pub(super) callee: Option<Arc<Callee>>,
     /// When the latest request to a supervisor began.
     pub(super) used_at: Instant,
+    /// Whether the current exchange is the last.
+    pub(super) is_retired: bool,
     limits: MessageLimits,
     addr: Option<SocketAddr>,
 }
@@ -63,6 +69,22 @@ struct HyperDriver {
     /// Makes the task return its stream. If it is dropped, the task closes the stream.
     stop: oneshot::Sender<()>,
     task: JoinHandle<Option<Parts<HyperIo>>>,
+    progress: Rc<TaskProgress>,
+}
+
+/// Lets an upload follow the task that drives hyper, which does not report when it has written a request.
+#[derive(Default)]
+struct TaskProgress {
+    /// Woken whenever the task has run.
+    waker: AtomicWaker,
+    has_ended: Cell<bool>,
+}
+
+/// A request that hyper's task is still writing.
+struct HyperUpload {
+    validator: ValidatorHandle,
+    progress: Rc<TaskProgress>,
+    is_persistent: bool,
 }
 
 impl Http1Connection {
@@ -75,8 +97,16 @@ impl Http1Connection {
         let lease = SharedLease::new(lease);
         let validator = io.handle();
 
-        let used_at = Instant::now();
-        let mut connection = Box::new(Self { driver: Driver::Closed, validator, lease, callee, used_at, limits, addr });
+        let mut connection = Box::new(Self {
+            driver: Driver::Closed,
+            validator,
+            lease,
+            callee,
+            used_at: Instant::now(),
+            is_retired: false,
+            limits,
+            addr,
+        });
         connection.start_direct(io);
         connection
     }
@@ -89,7 +119,7 @@ impl Http1Connection {
             Driver::Hyper(hyper) => !hyper.sender.is_closed(),
             Driver::Closed => false,
         };
-        is_open && self.validator.is_reusable()
+        is_open && !self.is_retired && self.validator.is_reusable()
     }
 
     /// Returns whether the upstream has closed an idle connection or sent data on it, which no task watches for on the
@@ -139,6 +169,21 @@ impl Http1Connection {
         }
     }
 
+    /// Returns the request that hyper has yet to finish writing, if any, although `response` has arrived.
+    pub(super) fn unsent_upload<B>(&self, response: &Response<B>) -> Option<Box<dyn Upload>> {
+        let Driver::Hyper(hyper) = &self.driver else { return None };
+        if self.validator.is_request_sent() {
+            return None;
+        }
+
+        let is_persistent = match response.version() {
+            Version::HTTP_10 => has_connection_option(response.headers(), "keep-alive"),
+            _ => !has_connection_option(response.headers(), "close"),
+        };
+        let progress = Rc::clone(&hyper.progress);
+        Some(Box::new(HyperUpload { validator: self.validator.clone(), progress, is_persistent }))
+    }
+
     /// Returns the stream after a 101 response.
     pub(super) async fn take_upgraded(&mut self) -> Option<PrefixedStream> {
         let Driver::Hyper(hyper) = &mut self.driver else { return None };
@@ -176,8 +221,11 @@ impl Http1Connection {
 
         let (stop, stopped) = oneshot::channel();
         let span = tracing::debug_span!("upstream", addr = self.addr.map(tracing::field::display));
-        let task = run_hyper(connection, stopped, self.callee.clone(), self.lease.clone()).instrument(span);
-        Some(HyperDriver { sender, stop, task: tokio::task::spawn_local(memory::with_new_account(task)) })
+        let progress = Rc::<TaskProgress>::default();
+
+        let task = run_hyper(connection, stopped, Rc::clone(&progress), self.callee.clone(), self.lease.clone());
+        let task = tokio::task::spawn_local(memory::with_new_account(task.instrument(span)));
+        Some(HyperDriver { sender, stop, task, progress })
     }
 
     async fn leave_hyper(&mut self) -> Option<()> {
@@ -185,7 +233,9 @@ impl Http1Connection {
             return None;
         }
 
-        let Driver::Hyper(HyperDriver { sender, stop, task }) = std::mem::take(&mut self.driver) else { return None };
+        let Driver::Hyper(HyperDriver { sender, stop, task, .. }) = std::mem::take(&mut self.driver) else {
+            return None;
+        };
         stop.send(()).ok()?;
         let parts = task.await.ok()??;
 
@@ -196,6 +246,26 @@ impl Http1Connection {
         io.unread(&parts.read_buf);
         self.start_direct(io);
         (self.is_usable() && !self.has_idle_event()).then_some(())
+    }
+}
+
+impl Upload for HyperUpload {
+    fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
+        let is_sent = self.validator.is_request_sent();
+        if is_sent || self.progress.has_ended.get() {
+            return Poll::Ready(is_sent);
+        }
+
+        self.progress.waker.register(cx.waker());
+        Poll::Pending
+    }
+
+    fn poll_abandoned(&mut self, _: &mut Context<'_>) -> Poll<()> {
+        if self.validator.has_peer_stopped_reading() { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    fn is_persistent(&self) -> bool {
+        self.is_persistent
     }
 }
 
@@ -217,20 +287,30 @@ async fn send_probe(connection: &DirectConnection) -> io::Result<StatusCode> {
 async fn run_hyper(
     mut connection: http1::Connection<HyperIo, RequestBody>,
     stopped: oneshot::Receiver<()>,
+    progress: Rc<TaskProgress>,
     callee: Option<Arc<Callee>>,
     _lease: SharedLease,
 ) -> Option<Parts<HyperIo>> {
-    tokio::select! {
+    let driving = poll_fn(|cx| {
+        // Tasks of this thread do not run in parallel, so the upload sees the result of this poll.
+        progress.waker.wake();
+        Pin::new(&mut connection).poll(cx)
+    });
+
+    let parts = tokio::select! {
         biased;
-        result = &mut connection => {
+        result = driving => {
             // hyper returns only the errors that it could not pass to an exchange.
-            result.inspect_err(|error| log_cause!(error, "upstream connection failed")).ok()?;
-            Some(connection.into_parts()).filter(|parts| parts.io.inner().is_upgraded())
+            let result = result.inspect_err(|error| log_cause!(error, "upstream connection failed"));
+            result.ok().map(|()| connection.into_parts()).filter(|parts| parts.io.inner().is_upgraded())
         }
         () = until_distrusted(callee.as_deref()) => None,
         // On its own, hyper would keep writing a request whose exchange has ended.
         stop = stopped => stop.ok().map(|()| connection.into_parts()),
-    }
+    };
+
+    progress.has_ended.set(true);
+    parts
 }
 
 async fn abort_when_distrusted(connection: Weak<DirectConnection>, callee: Arc<Callee>) {

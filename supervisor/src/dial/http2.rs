@@ -6,7 +6,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::FutureExt;
+use futures_util::future::LocalBoxFuture;
 use h2::SendStream;
 use h2::client::SendRequest;
 use http::{HeaderMap, Request, Response, StatusCode};
@@ -15,7 +15,7 @@ use nova_framing::OpenedStreams;
 use tokio::time::timeout;
 
 use crate::cause::log_cause;
-use crate::conn::body::{H2ResponseBody, RequestBody, UpstreamBody};
+use crate::conn::body::{H2ResponseBody, RequestBody, Upload, UpstreamBody};
 
 /// Number of body frames that are queued without waiting for send capacity, which h2 assigns only once it has written
 /// the head. A unary call, which is one message and possibly an empty last frame, then needs one write.
@@ -45,6 +45,13 @@ pub(super) enum Http2SendError {
 struct RequestStream {
     stream: SendStream<Bytes>,
     streams: OpenedStreams,
+}
+
+/// A request body that is being sent.
+enum Http2Upload {
+    /// Passes the frames to h2, and then returns the stream.
+    Queuing(LocalBoxFuture<'static, RequestStream>),
+    Queued(RequestStream),
 }
 
 impl RequestStream {
@@ -83,14 +90,44 @@ impl Drop for RequestStream {
     }
 }
 
+impl Http2Upload {
+    fn new(body: RequestBody, mut request: RequestStream) -> Self {
+        Self::Queuing(Box::pin(async move {
+            // An error means that the stream has closed. The response reports the cause.
+            let _ = send_frames(body, &mut request).await;
+            request
+        }))
+    }
+
+    fn queue_frames(&mut self, cx: &mut Context<'_>) {
+        if let Self::Queuing(queuing) = self
+            && let Poll::Ready(request) = queuing.as_mut().poll(cx)
+        {
+            *self = Self::Queued(request);
+        }
+    }
+}
+
+impl Upload for Http2Upload {
+    fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
+        self.queue_frames(cx);
+        let Self::Queued(request) = self else { return Poll::Pending };
+
+        match request.streams.poll_upload_sent(request.id(), cx) {
+            Poll::Pending => request.stream.poll_reset(cx).map(|_| false),
+            sent @ Poll::Ready(_) => sent,
+        }
+    }
+}
+
 /// Sends a request and waits for the response head, passing interim responses to `on_interim`. Dropping the future
-/// resets the stream. Any unsent rest of the request is returned in the response's body.
+/// resets the stream. Also returns the request, unless all of it has been written.
 pub(super) async fn send_request(
     sender: SendRequest<Bytes>,
     streams: OpenedStreams,
     request: Box<Request<RequestBody>>,
     on_interim: &impl InterimHandler,
-) -> Result<Response<UpstreamBody>, Http2SendError> {
+) -> Result<(Response<UpstreamBody>, Option<Box<dyn Upload>>), Http2SendError> {
     let ready = sender.ready().await.inspect_err(|error| log_cause!(error, "upstream HTTP/2 connection has closed"));
     let Ok(mut sender) = ready else { return Err(Http2SendError::Unsent) };
     let (mut response, sending) = {
@@ -105,10 +142,12 @@ pub(super) async fn send_request(
     drop(sender);
 
     // The body is sent concurrently, since the response may arrive before it ends.
-    let mut upload = sending.map(|(body, stream)| send_body(body, stream).boxed_local());
+    let mut upload = sending.map(|(body, stream)| Http2Upload::new(body, stream));
 
     let response = poll_fn(|cx| {
-        upload.take_if(|upload| upload.as_mut().poll(cx).is_ready());
+        if let Some(upload) = &mut upload {
+            upload.queue_frames(cx);
+        }
 
         while let Poll::Ready(Some(Ok(interim))) = response.poll_informational(cx) {
             if interim.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -120,17 +159,10 @@ pub(super) async fn send_request(
     });
 
     let (head, stream) = response.await?.into_parts();
-    upload.take_if(|_| !streams.is_upload_unsent(stream.stream_id().as_u32()));
+    let upload = upload.filter(|_| streams.is_upload_unsent(stream.stream_id().as_u32()));
 
-    let body = H2ResponseBody::new(stream, &head.headers, upload, streams);
-    Ok(Response::from_parts(head, UpstreamBody::Http2(body)))
-}
-
-/// Sends `body`, and then holds the stream until this future is dropped with its exchange.
-async fn send_body(body: RequestBody, mut request: RequestStream) {
-    // An error means that the stream has closed. The response future reports the cause.
-    let _ = send_frames(body, &mut request).await;
-    std::future::pending().await
+    let body = UpstreamBody::Http2(H2ResponseBody::new(stream, &head.headers, streams));
+    Ok((Response::from_parts(head, body), upload.map(|upload| Box::new(upload) as _)))
 }
 
 async fn send_frames(body: RequestBody, request: &mut RequestStream) -> Result<(), h2::Error> {

@@ -25,6 +25,9 @@ pub(crate) const CALL_ID: HeaderName = HeaderName::from_static("x-nova-call-id")
 pub(crate) const REFUSAL: HeaderName = HeaderName::from_static("x-nova-refusal");
 /// Header of an `OPTIONS *` request over HTTP/1.1 that the callee's supervisor answers itself, with an empty 200.
 pub(crate) const PROBE: HeaderName = HeaderName::from_static("x-nova-probe");
+/// Header of an HTTP/1.1 response that began while the callee's supervisor was still passing the request to the app. That
+/// may take long, so the caller sends no other client's request on the connection.
+pub(crate) const UPLOADING: HeaderName = HeaderName::from_static("x-nova-uploading");
 
 /// How long after its last use a connection must be probed before it carries a request.
 pub(crate) const PROBE_AFTER: Duration = Duration::from_secs(1);

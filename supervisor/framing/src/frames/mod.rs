@@ -9,6 +9,7 @@
 mod budget;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
 use nova_audit::DetailCode;
@@ -135,8 +136,9 @@ pub struct FrameTracker {
     rejected: VecDeque<(u32, StreamRejection)>,
     /// Streams on which the server has sent END_STREAM.
     ended: BTreeSet<u32>,
-    /// Watched streams whose END_STREAM has not been written to the peer.
-    unsent_ends: BTreeSet<u32>,
+    /// Watched streams whose END_STREAM has not been written to the peer, each with any task that waits for that.
+    unsent_ends: BTreeMap<u32, Option<Waker>>,
+    is_closed: bool,
     /// Streams on which the peer may still send. Only their frames earn control frame credit.
     open: BTreeSet<u32>,
     activity: PeerActivity,
@@ -168,7 +170,8 @@ impl FrameTracker {
             last_id_before_goaway: None,
             rejected: VecDeque::new(),
             ended: BTreeSet::new(),
-            unsent_ends: BTreeSet::new(),
+            unsent_ends: BTreeMap::new(),
+            is_closed: false,
             open: BTreeSet::new(),
             activity: PeerActivity::default(),
             resets_sent: 0,
@@ -291,8 +294,11 @@ impl FrameTracker {
             if matches!(kind, DATA | HEADERS) {
                 self.control.credit(CONTROL_PER_PAYLOAD);
             }
-            if matches!(kind, DATA | HEADERS) && flags & END_STREAM != 0 {
-                self.unsent_ends.remove(&stream);
+            if matches!(kind, DATA | HEADERS)
+                && flags & END_STREAM != 0
+                && let Some(Some(waker)) = self.unsent_ends.remove(&stream)
+            {
+                waker.wake();
             }
 
             if kind == HEADERS && self.unanswered.remove(&stream).is_some() {
@@ -339,11 +345,27 @@ impl FrameTracker {
     }
 
     pub(crate) fn watch_upload(&mut self, stream: u32) {
-        self.unsent_ends.insert(stream);
+        self.unsent_ends.insert(stream, None);
     }
 
     pub(crate) fn is_upload_unsent(&self, stream: u32) -> bool {
-        self.unsent_ends.contains(&stream)
+        self.unsent_ends.contains_key(&stream)
+    }
+
+    pub(crate) fn poll_upload_sent(&mut self, stream: u32, waker: &Waker) -> Poll<bool> {
+        let Some(waiter) = self.unsent_ends.get_mut(&stream) else { return Poll::Ready(true) };
+        if self.is_closed {
+            return Poll::Ready(false);
+        }
+
+        *waiter = Some(waker.clone());
+        Poll::Pending
+    }
+
+    /// Notes that nothing more will be sent.
+    pub(crate) fn on_closed(&mut self) {
+        self.is_closed = true;
+        self.unsent_ends.values_mut().filter_map(Option::take).for_each(Waker::wake);
     }
 
     pub(crate) fn forget_upload(&mut self, stream: u32) {

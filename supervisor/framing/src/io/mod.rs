@@ -69,8 +69,6 @@ pub struct ValidatedIo<S> {
     write_blocked: bool,
     read_waker: Option<Waker>,
     closing: Option<LingeringClose>,
-    /// Whether the server has stopped reading.
-    peer_stopped_reading: bool,
     /// Whether a close-delimited response is in progress.
     is_close_delimited: bool,
     close_delimited_hook: Option<fn(&S, bool)>,
@@ -129,7 +127,6 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ValidatedIo<S> {
             write_blocked: false,
             read_waker: None,
             closing: None,
-            peer_stopped_reading: false,
             is_close_delimited: false,
             close_delimited_hook: None,
             rejection_responder: |diagnostic| (String::new(), rejection_response(diagnostic.reason)),

@@ -24,6 +24,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ValidatedIo<S> {
     /// Feeds written bytes to the outbound validator.
     fn track_written(&mut self, written: &[u8]) -> io::Result<()> {
         self.half_close_timer.stop();
+        self.handle.set_request_sent(false);
+
         if self.unscanned.is_empty() {
             let consumed = self.scan_outbound(written)?;
             self.unscanned.extend_from_slice(&written[consumed..]);
@@ -92,7 +94,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ValidatedIo<S> {
     }
 
     fn poll_replacement(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.replacement.is_empty() && !self.peer_stopped_reading {
+        while !self.replacement.is_empty() && !self.handle.has_peer_stopped_reading() {
             let written = ready!(Pin::new(&mut self.inner).poll_write(cx, &self.replacement));
             self.handle.count_write();
             match written {
@@ -119,8 +121,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> ValidatedIo<S> {
         if self.role == Role::Server || self.exchange.is_raw() {
             return Err(error);
         }
-        self.peer_stopped_reading = true;
-        self.handle.mark_unusable();
+        self.handle.mark_peer_stopped_reading();
         Ok(len)
     }
 
@@ -203,7 +204,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ValidatedIo<S> {
             }
         }
 
-        let written = if this.peer_stopped_reading {
+        let written = if this.handle.has_peer_stopped_reading() {
             buf.len()
         } else {
             let written = ready!(this.poll_inner(|inner| inner.poll_write(cx, buf)));
@@ -238,7 +239,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ValidatedIo<S> {
         }
 
         let total = bufs.iter().map(|buf| buf.len()).sum();
-        let written = if this.peer_stopped_reading {
+        let written = if this.handle.has_peer_stopped_reading() {
             total
         } else {
             let written = ready!(this.poll_inner(|inner| inner.poll_write_vectored(cx, bufs)));
@@ -267,7 +268,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ValidatedIo<S> {
         let this = self.get_mut();
         ready!(this.poll_replacement(cx))?;
 
-        if this.peer_stopped_reading {
+        if this.handle.has_peer_stopped_reading() {
             return Poll::Ready(Ok(()));
         }
         if this.has_inserts() {
@@ -275,6 +276,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ValidatedIo<S> {
         }
 
         let flushed = ready!(this.poll_inner(|inner| inner.poll_flush(cx)));
+        if flushed.is_ok() && this.role == Role::Client {
+            this.handle.set_request_sent(this.unscanned.is_empty() && !this.exchange.request_validator().is_in_body());
+        }
+
         Poll::Ready(flushed.or_else(|error| this.handle_write_error(error, 0).map(drop)))
     }
 

@@ -13,7 +13,7 @@ pub(crate) use self::error::{BodyError, is_out_of_memory};
 pub(crate) use self::replay::BodyRecorder;
 pub(crate) use self::request::{BufferBodyError, InboundBody, RequestBody};
 pub(crate) use self::response::{ForwardedBody, ResponseBody, ReturnToPool, is_bodiless};
-pub(crate) use self::upload::{DirectUpload, Upload};
+pub(crate) use self::upload::{EarlyUpload, Upload, UploadEnd, UploadLimits};
 pub(crate) use self::upstream::{H2ResponseBody, UpstreamBody};
 pub(crate) use super::limits::BodyRules;
 pub(crate) use super::meter::RequestBodyMeter;

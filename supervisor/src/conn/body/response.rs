@@ -13,12 +13,13 @@ use hyper::body::{Body, Frame, SizeHint};
 use nova_audit::{DetailCode, Reason};
 use nova_framing::{InsertQueue, MessageLimits, check_trailers};
 
-use super::{BodyError, Upload, UpstreamBody, is_out_of_memory};
+use super::{BodyError, EarlyUpload, UpstreamBody, is_out_of_memory};
 use crate::audit::Record;
 use crate::cause::log_cause;
 use crate::conn::Exchange;
 use crate::conn::limits::PacedBody;
 use crate::credentials::{EchoError, EchoScanner, Secret};
+use crate::limits::memory;
 use crate::protocol::headers::strip_trailers;
 
 /// How long to wait for the end of the stream after a complete response body.
@@ -58,6 +59,8 @@ pub(crate) struct ForwardedBody {
     /// `None` once the response is complete or has failed.
     exchange: Option<Exchange>,
     upstream: Option<Box<dyn ReturnToPool>>,
+    /// Present if the response began before the request had been sent.
+    upload: Option<EarlyUpload>,
     paced: PacedBody,
     /// Whether the body length is hidden from hyper.
     hide_length: bool,
@@ -74,12 +77,14 @@ pub(crate) struct ForwardedBody {
 }
 
 impl ForwardedBody {
-    /// Wraps an upstream body, whose end also ends `exchange`. The body fails if it contains `secret`.
+    /// Wraps an upstream body. `exchange` ends with it, or with `upload` if that takes longer. The body fails if it
+    /// contains `secret`.
     pub(crate) fn new(
         inner: UpstreamBody,
         is_bodiless: bool,
         exchange: Exchange,
         upstream: Box<dyn ReturnToPool>,
+        upload: Option<EarlyUpload>,
         secret: Option<Arc<Secret>>,
     ) -> Box<Self> {
         let paced = PacedBody::new(exchange.in_flight().response_rules().cloned());
@@ -88,6 +93,7 @@ impl ForwardedBody {
             is_bodiless,
             exchange: Some(exchange),
             upstream: Some(upstream),
+            upload,
             paced,
             hide_length: false,
             omits_trailers: false,
@@ -100,10 +106,6 @@ impl ForwardedBody {
 
     fn record(&self) -> Option<RefMut<'_, Record>> {
         self.exchange.as_ref().map(Exchange::record)
-    }
-
-    fn is_uploading(&self) -> bool {
-        self.exchange.as_ref().is_some_and(|exchange| !exchange.request().is_done())
     }
 
     fn is_finished(&self) -> bool {
@@ -137,10 +139,9 @@ impl ForwardedBody {
     /// would take for a client abort.
     fn drain_end_of_stream(&mut self) {
         let Some(mut inner) = self.inner.take().filter(|inner| !inner.is_end_stream()) else { return };
-        inner.cancel_upload();
 
-        let upstream = self.upstream.take();
-        tokio::task::spawn_local(async move {
+        let upstream = self.upstream.take_if(|_| self.upload.is_none());
+        tokio::task::spawn_local(memory::with_current_account(async move {
             let read_to_end = async {
                 while let Some(Ok(frame)) = inner.frame().await
                     && frame.data_ref().is_none_or(Bytes::is_empty)
@@ -150,7 +151,7 @@ impl ForwardedBody {
             // The stream is dropped afterwards, whether or not this times out.
             let _ = tokio::time::timeout(END_STREAM_TIMEOUT, read_to_end).await;
             drop((inner, upstream));
-        });
+        }));
     }
 
     fn fail(&mut self, error: &BodyError) {
@@ -229,18 +230,21 @@ impl ForwardedBody {
         }
     }
 
-    /// Ends the exchange.
+    /// Ends the response, and with it the exchange unless an upload continues.
     fn finish(&mut self, close: Reason) {
-        let is_uploading = self.is_uploading();
         let Some(exchange) = self.exchange.take() else { return };
-        exchange.end().set_close_reason(close);
-
-        if is_uploading {
-            // This closes the connection or resets the stream, so the upstream sees that its request is incomplete.
-            self.inner = None;
-            self.upstream = None;
+        match self.upload.take() {
+            Some(upload) if close == Reason::Done => return upload.outlast(exchange, self.upstream.take()),
+            Some(upload) => {
+                // This closes the connection or resets the stream, so the upstream sees that its request is incomplete.
+                upload.cancel();
+                self.inner = None;
+                self.upstream = None;
+            }
+            None => {}
         }
 
+        exchange.end().set_close_reason(close);
         if close == Reason::Done
             && let Some(upstream) = self.upstream.take()
         {
@@ -252,9 +256,7 @@ impl ForwardedBody {
 impl Drop for ForwardedBody {
     fn drop(&mut self) {
         if self.is_complete() {
-            if !self.is_uploading() {
-                self.drain_end_of_stream();
-            }
+            self.drain_end_of_stream();
             self.finish(Reason::Done);
         } else if let Some(exchange) = &self.exchange {
             self.finish(exchange.in_flight().incomplete_reason());
@@ -263,13 +265,6 @@ impl Drop for ForwardedBody {
 }
 
 impl ResponseBody {
-    /// Takes the request of a direct exchange, if that is still being sent. The caller must continue it until
-    /// this body has ended.
-    pub(crate) fn take_upload(&mut self) -> Option<Upload> {
-        let Self::Forwarded(forwarded) = self else { return None };
-        forwarded.inner.as_mut()?.take_upload()
-    }
-
     /// Makes the body end with its declared length, without waiting for the end of an HTTP/2 stream.
     pub(crate) fn omit_trailers(&mut self) {
         if let Self::Forwarded(forwarded) = self {

@@ -9,12 +9,13 @@ use std::task::{Context, Poll, ready};
 use http::{Method, Request};
 use hyper::body::Body;
 use nova_audit::Reason;
+use nova_framing::ValidatorHandle;
 use nova_framing::direct::{RequestHead, ResponseHead};
 
 use super::via_hyper::send_http2;
 use super::{Attempt, HttpUpstream, OutboundRequest, SendError, SendResult, UpstreamKind, UpstreamResponse};
 use crate::cause::log_cause;
-use crate::conn::body::{DirectUpload, RequestBody, UpstreamBody};
+use crate::conn::body::{RequestBody, Upload, UpstreamBody};
 use crate::conn::direct::{DirectBody, DirectConnection};
 use crate::dial::http2::InterimHandler;
 use crate::dial::multiplexed::Http2Connection;
@@ -32,6 +33,14 @@ struct PendingExchange {
     upload: Option<DirectUpload>,
     /// Whether another task may abort the connection.
     is_watched: bool,
+}
+
+/// A request whose head is queued. It is written on the client connection's task, because a socket wakes only one
+/// reader.
+struct DirectUpload {
+    upstream: Rc<DirectConnection>,
+    validator: ValidatorHandle,
+    body: Option<RequestBody>,
 }
 
 impl OutboundRequest for DirectRequest {
@@ -87,7 +96,8 @@ impl OutboundRequest for DirectRequest {
             body
         };
 
-        let upload = Some(DirectUpload::new(&upstream, body));
+        let validator = connection.validator.clone();
+        let upload = Some(DirectUpload { upstream: Rc::clone(&upstream), validator, body: Some(body) });
         let mut exchange = PendingExchange { upstream, upload, is_watched: connection.callee.is_some() };
         match attempt.timeout.run(pin!(poll_fn(|cx| exchange.poll(cx, attempt.on_interim)))).await {
             Some(Ok(response)) => Ok(response),
@@ -123,7 +133,7 @@ impl PendingExchange {
         if std::mem::take(&mut self.is_watched) {
             self.upstream.wake_on_abort(cx);
         }
-        self.upload.take_if(|upload| upload.poll(cx).is_ready());
+        self.upload.take_if(|upload| upload.poll_sent(cx) == Poll::Ready(true));
         self.upstream.detach_flush();
 
         loop {
@@ -133,8 +143,37 @@ impl PendingExchange {
                 continue;
             }
 
-            let body = UpstreamBody::Direct(DirectBody::new(&self.upstream)?, self.upload.take());
-            return Poll::Ready(Ok(Message { head, body }));
+            let body = UpstreamBody::Direct(DirectBody::new(&self.upstream)?);
+            let upload = self.upload.take().map(|upload| Box::new(upload) as _);
+            return Poll::Ready(Ok(UpstreamResponse { head, body, upload }));
         }
+    }
+}
+
+impl Upload for DirectUpload {
+    /// A failure aborts the connection, so that the upstream cannot take the request for complete.
+    fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
+        if let Err(error) = ready!(self.upstream.poll_send(cx, &mut self.body)) {
+            log_cause!(&error, "request body failed");
+            self.upstream.abort();
+            return Poll::Ready(false);
+        }
+
+        Poll::Ready(self.validator.is_request_sent())
+    }
+
+    fn poll_abandoned(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.validator.is_request_sent() {
+            return Poll::Pending;
+        }
+        if self.validator.has_peer_stopped_reading() {
+            return Poll::Ready(());
+        }
+
+        self.upstream.with(|upstream| upstream.poll_closed(cx)).unwrap_or(Poll::Ready(()))
+    }
+
+    fn is_persistent(&self) -> bool {
+        self.upstream.get().is_ok_and(|upstream| upstream.is_persistent())
     }
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::task::{Poll, ready};
 use std::time::{Duration, Instant};
 
-use http::Method;
+use http::{Method, Response};
 use nova_audit::{DetailCode, Reason};
 use nova_framing::{MessageLimits, OpenedStreams, RejectReason, ValidatorHandle};
 use tokio::time::timeout;
@@ -27,7 +27,7 @@ use super::multiplexed::{Http2Connection, StreamReservation};
 use super::retry_copy::{ExchangeFailureKind, RetryCopy};
 use crate::cause::causes;
 use crate::conn::ConnectionTimer;
-use crate::conn::body::{RequestBody, RequestBodyMeter, UpstreamBody, is_out_of_memory};
+use crate::conn::body::{RequestBody, RequestBodyMeter, Upload, UpstreamBody, is_out_of_memory};
 use crate::endpoint::quota::{Lease, UpstreamQuota};
 use crate::limits::addresses::Address;
 use crate::limits::dial_queue::Ticket;
@@ -112,6 +112,13 @@ impl HttpUpstream {
     pub(crate) fn pin_to(&mut self, quota: &Rc<UpstreamQuota>) {
         if matches!(self.kind, UpstreamKind::Http1 { .. }) {
             self.pinned_to = Some(Rc::downgrade(quota));
+        }
+    }
+
+    /// Makes an HTTP/1.1 connection close after its exchange.
+    pub(crate) fn retire(&mut self) {
+        if let UpstreamKind::Http1 { connection, .. } = &mut self.kind {
+            connection.is_retired = true;
         }
     }
 
@@ -274,7 +281,19 @@ pub(crate) trait OutboundRequest: Sized {
 }
 
 /// The response to a request of type `R`.
-pub(crate) type UpstreamResponse<R> = Message<<R as OutboundRequest>::ResponseHead, UpstreamBody>;
+pub(crate) struct UpstreamResponse<R: OutboundRequest> {
+    pub head: R::ResponseHead,
+    pub body: UpstreamBody,
+    /// Present unless the whole request has been sent.
+    pub upload: Option<Box<dyn Upload>>,
+}
+
+impl<R: OutboundRequest> UpstreamResponse<R> {
+    fn new(response: Response<UpstreamBody>, upload: Option<Box<dyn Upload>>) -> Self {
+        let Message { head, body } = response.into();
+        Self { head, body, upload }
+    }
+}
 
 type SendResult<R> = Result<UpstreamResponse<R>, SendError<R>>;
 

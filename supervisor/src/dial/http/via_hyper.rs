@@ -3,10 +3,13 @@
 use std::pin::pin;
 
 use http::{Method, Request, request, response};
+use hyper::body::Body;
 use nova_audit::{DetailCode, Reason};
 use nova_framing::{RejectReason, check_response};
 
-use super::{Attempt, HttpUpstream, OutboundRequest, SendError, SendResult, UpstreamKind, rejection_reason};
+use super::{
+    Attempt, HttpUpstream, OutboundRequest, SendError, SendResult, UpstreamKind, UpstreamResponse, rejection_reason,
+};
 use crate::cause::log_cause;
 use crate::conn::body::{RequestBody, UpstreamBody, is_out_of_memory};
 use crate::dial::http1::Http1Connection;
@@ -55,10 +58,7 @@ impl OutboundRequest for HyperRequest {
             UpstreamKind::Http1 { connection, .. } => send_http1(connection, self, attempt, copy).await,
             UpstreamKind::Http2 { connection, .. } => {
                 *copy = Some(RetryCopy::from_request(&mut self));
-                let mut response = send_http2::<Self>(connection, self, attempt, copy).await?;
-
-                response.body.spawn_upload();
-                Ok(response)
+                send_http2(connection, self, attempt, copy).await
             }
         }
     }
@@ -78,12 +78,16 @@ async fn send_http1(
         *copy = Some(RetryCopy::from_request(&mut request));
     }
 
+    let has_body = !request.body().is_end_stream();
     let on_interim = attempt.on_interim.clone();
     hyper::ext::on_informational(&mut request, move |response| on_interim(response.status(), response.headers()));
 
     let response = attempt.timeout.run(pin!(sender.try_send_request(*request))).await;
     let mut error = match response {
-        Some(Ok(response)) => return Ok(response.map(UpstreamBody::Http1).into()),
+        Some(Ok(response)) => {
+            let upload = if has_body { connection.unsent_upload(&response) } else { None };
+            return Ok(UpstreamResponse::new(response.map(UpstreamBody::Http1), upload));
+        }
         Some(Err(error)) => error,
         None => return Err(SendError::Failed(Reason::UpstreamTimeout, None)),
     };
@@ -111,8 +115,8 @@ pub(super) async fn send_http2<R: OutboundRequest>(
 
     match response {
         // The validator sees only HTTP/1.
-        Some(Ok(response)) => match check_response(response.headers(), attempt.limits) {
-            Ok(()) => Ok(response.into()),
+        Some(Ok((response, upload))) => match check_response(response.headers(), attempt.limits) {
+            Ok(()) => Ok(UpstreamResponse::new(response, upload)),
             Err(rejection) => Err(SendError::Failed(Reason::UpstreamMalformed, Some(rejection.detail()))),
         },
         Some(Err(Http2SendError::Unsent)) => match copy.take().and_then(RetryCopy::into_message) {

@@ -119,8 +119,12 @@ pub(crate) fn join_cookies(headers: &mut impl Headers) {
 pub fn is_websocket_upgrade(headers: &impl Headers) -> bool {
     let mut values = headers.values_of(header::UPGRADE);
     let (Some(only), None) = (values.next(), values.next()) else { return false };
-    only.eq_ignore_ascii_case(WEBSOCKET.as_bytes())
-        && list_elements(headers, header::CONNECTION).any(|name| name.eq_ignore_ascii_case("upgrade"))
+    only.eq_ignore_ascii_case(WEBSOCKET.as_bytes()) && has_connection_option(headers, "upgrade")
+}
+
+/// Returns whether `Connection` lists `option`.
+pub(crate) fn has_connection_option(headers: &impl Headers, option: &str) -> bool {
+    list_elements(headers, header::CONNECTION).any(|name| name.eq_ignore_ascii_case(option))
 }
 
 /// Returns whether `Upgrade` requests UDP or IP proxying (RFC 9298, RFC 9484).

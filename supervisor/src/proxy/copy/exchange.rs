@@ -11,7 +11,9 @@ use nova_audit::{DetailCode, GrpcStatus, Reason, SkipAction};
 use nova_framing::{MessageLimits, RejectReason, check_response};
 
 use crate::audit::{AttemptRecord, Entry, Record};
-use crate::conn::body::{ForwardedBody, RequestBodyMeter, ResponseBody, is_bodiless};
+use crate::conn::body::{
+    EarlyUpload, ForwardedBody, RequestBodyMeter, ResponseBody, Upload, UploadLimits, is_bodiless,
+};
 use crate::conn::reply::{DECISION_ID, decision_id_header};
 use crate::conn::{Exchange, InterimResponses};
 use crate::credentials::{Secret, SentToken};
@@ -41,6 +43,17 @@ pub(crate) struct ForwardRequest<R> {
     pub secret: Option<Arc<Secret>>,
     /// The short-lived token in the request, which is renewed if the upstream rejects it.
     pub token: Option<Box<SentToken>>,
+}
+
+/// The part of an exchange that its client's connection must drive besides the response.
+pub(crate) enum Continuation {
+    None,
+    /// The request is still being sent. Unless `keeps_alive` is set, it is the last on an HTTP/1 client's connection.
+    Upload {
+        upload: EarlyUpload,
+        keeps_alive: bool,
+    },
+    Switched(Box<SwitchedUpstream>),
 }
 
 /// An upstream connection that has switched to WebSocket.
@@ -89,8 +102,9 @@ pub(crate) async fn forward<R: OutboundRequest>(
     forward: ForwardRequest<R>,
     exchange: Exchange,
     is_websocket: bool,
+    is_http2_client: bool,
     open: impl AsyncFn(&Selection, Ticket, &mut Record) -> Result<Stream, Reason>,
-) -> Result<(Message<R::ResponseHead, ResponseBody>, Option<Box<SwitchedUpstream>>), (AttemptRecord, Reason)> {
+) -> Result<(Message<R::ResponseHead, ResponseBody>, Continuation), (AttemptRecord, Reason)> {
     let ForwardRequest { request, meter, pool, quota, secret, token } = forward;
     let is_head = request.method() == Method::HEAD;
 
@@ -102,8 +116,9 @@ pub(crate) async fn forward<R: OutboundRequest>(
     };
 
     // After a failure or an error status, a body waiting for `100 Continue` is not sent.
-    meter.on_response(!result.as_ref().is_ok_and(|(response, _)| response.head.status().as_u16() < 400));
-    let (Message { mut head, body }, mut upstream) = match result {
+    let was_withheld =
+        meter.on_response(!result.as_ref().is_ok_and(|(response, _)| response.head.status().as_u16() < 400));
+    let (UpstreamResponse { mut head, body, upload }, mut upstream) = match result {
         Ok(result) => result,
         Err(reason) => return Err(fail(exchange, was_sent, reason)),
     };
@@ -123,7 +138,10 @@ pub(crate) async fn forward<R: OutboundRequest>(
 
     if head.status() == StatusCode::SWITCHING_PROTOCOLS {
         return match upstream.take_upgraded().await {
-            Some(stream) => Ok((switching_protocols(head), Some(Box::new(SwitchedUpstream { stream, exchange })))),
+            Some(stream) => {
+                let switched = Box::new(SwitchedUpstream { stream, exchange });
+                Ok((switching_protocols(head), Continuation::Switched(switched)))
+            }
             None => Err(fail(exchange, true, Reason::UpstreamClosed)),
         };
     }
@@ -134,13 +152,33 @@ pub(crate) async fn forward<R: OutboundRequest>(
         upstream.pin_to(&quota);
     }
 
+    // A client usually gives up a rejected upload, but a login needs both of its connections for the next step.
+    let is_accepted = head.status().is_success();
+    let is_login = pool.is_session();
+    let keeps_alive = |upload: &dyn Upload| (is_accepted || is_login) && !was_withheld && upload.is_persistent();
+
+    let keeps_alive = upload.as_deref().is_none_or(keeps_alive);
+    if !keeps_alive || (!is_login && upstream.is_callee_uploading(head.headers())) {
+        upstream.retire();
+    }
+
+    let upload = upload.map(|upload| {
+        let limits = match (is_accepted, was_withheld) {
+            (true, _) => UploadLimits::accepted(exchange.in_flight().response_timeout()),
+            (false, true) => UploadLimits::DECLINED,
+            (false, false) => UploadLimits::rejected(is_http2_client, is_login),
+        };
+        EarlyUpload::new(upload, limits)
+    });
+
     let id = upstream.is_supervisor_error(head.headers()).then(|| decision_id_header(&exchange.record()));
     sanitize_response(&mut head, id);
     exchange.record().read_grpc_status(head.headers());
 
     let upstream = PooledUpstream::new(upstream, pool);
-    let body = ForwardedBody::new(body, is_bodiless, exchange, upstream, secret);
-    Ok((Message { head, body: ResponseBody::Forwarded(body) }, None))
+    let body = ForwardedBody::new(body, is_bodiless, exchange, upstream, upload.clone(), secret);
+    let continuation = upload.map_or(Continuation::None, |upload| Continuation::Upload { upload, keeps_alive });
+    Ok((Message { head, body: ResponseBody::Forwarded(body) }, continuation))
 }
 
 /// Ends an exchange that has no valid response.

@@ -7,7 +7,7 @@ mod side;
 mod splice;
 pub(crate) mod stream;
 
-pub(crate) use exchange::{ForwardRequest, SwitchedUpstream, forward};
+pub(crate) use exchange::{Continuation, ForwardRequest, SwitchedUpstream, forward};
 pub(crate) use idle::Activity;
 pub(crate) use side::CopySide;
 pub(crate) use stream::{CopyLimits, copy_bidirectional};

@@ -1,7 +1,9 @@
 //! State of an in-progress HTTP exchange.
 
 use std::cell::{Cell, Ref, RefCell};
+use std::future::poll_fn;
 use std::rc::Rc;
+use std::task::{Context, Poll, ready};
 
 use futures_util::task::AtomicWaker;
 use hyper::upgrade::OnUpgrade;
@@ -13,7 +15,7 @@ use nova_framing::{RejectionDiagnostic, ValidatorHandle};
 use super::{ProtocolViolation, ProxySide};
 use crate::audit::{AttemptRecord, Record};
 use crate::authz::Permit;
-use crate::conn::body::RequestBodyMeter;
+use crate::conn::body::{EarlyUpload, RequestBodyMeter, UploadEnd};
 use crate::conn::{Exchange, InFlight};
 use crate::credentials;
 use crate::net::stream::PrefixedStream;
@@ -29,8 +31,10 @@ pub(crate) struct NoResponseError;
 #[derive(Default)]
 pub(crate) struct CallState {
     permit: RefCell<Option<Permit>>,
-    /// Tracks whether a response is in progress.
+    /// Tracks whether an exchange is in progress.
     pub(super) in_flight: Rc<InFlight>,
+    /// The current request, if its response began before it had been sent.
+    upload: RefCell<Option<EarlyUpload>>,
     /// Whether the connection must close after the next response.
     is_closing: Cell<bool>,
     /// Whether a request for an upgrade must close the connection, without being forwarded.
@@ -39,7 +43,7 @@ pub(crate) struct CallState {
     validator: Option<ValidatorHandle>,
     /// Whether a rejected request body has already been written to that request's audit record.
     violation_recorded: Cell<bool>,
-    /// Wakes an HTTP/2 stream once it is aborted.
+    /// Wakes an HTTP/2 stream or an upload once it is aborted.
     pub(super) abort_waker: AtomicWaker,
     /// Set once the upstream has switched protocols. Taken after the 101 has been sent to the client.
     pub(super) pending_upgrade: RefCell<Option<Box<PendingUpgrade>>>,
@@ -69,6 +73,7 @@ impl CallState {
         Self {
             permit: RefCell::default(),
             in_flight,
+            upload: RefCell::default(),
             is_closing: Cell::default(),
             refuses_upgrade: Cell::new(false),
             validator,
@@ -90,18 +95,56 @@ impl CallState {
         self.is_closing.set(true);
     }
 
-    /// Prepares an HTTP/1 connection for an upstream's response that precedes the end of its request. The end of that
-    /// response will cut the request short, so no other can follow.
-    pub(super) fn on_early_response(&self) {
-        self.close_after_response();
+    /// Returns whether the next response should carry `Connection: close`.
+    pub(super) fn should_close(&self) -> bool {
+        let awaits_body = self.validator.as_ref().is_some_and(ValidatorHandle::awaits_request_body);
+        self.is_closing.get() || (awaits_body && !self.is_uploading())
+    }
+
+    pub(super) fn is_http2(&self) -> bool {
+        self.validator.is_none()
+    }
+
+    /// Takes a request whose response has begun. It makes progress only in [`Self::poll_upload`].
+    pub(super) fn continue_upload(&self, upload: EarlyUpload) {
+        self.upload.replace(Some(upload));
         if let Some(validator) = &self.validator {
-            validator.extend_lingering_close();
+            validator.set_long_lingering_close(true);
         }
     }
 
-    /// Returns whether the next response should carry `Connection: close`.
-    pub(super) fn should_close(&self) -> bool {
-        self.is_closing.get() || self.validator.as_ref().is_some_and(ValidatorHandle::awaits_request_body)
+    pub(super) fn is_uploading(&self) -> bool {
+        self.upload.borrow().is_some()
+    }
+
+    /// Continues the upload, if there is one. The task is woken when it ends, so it may poll this in several places.
+    pub(super) fn poll_upload(&self, cx: &mut Context<'_>) -> Poll<()> {
+        let Some(polled) = self.upload.borrow().as_ref().map(|upload| upload.poll(cx)) else { return Poll::Ready(()) };
+        let end = ready!(polled);
+        self.upload.take();
+
+        match &self.validator {
+            Some(validator) => validator.set_long_lingering_close(end == UploadEnd::Cut),
+            None if end == UploadEnd::OverLimit => self.abort(Reason::UploadCut),
+            None => {}
+        }
+
+        cx.waker().wake_by_ref();
+        Poll::Ready(())
+    }
+
+    /// Waits for the end of the upload, if there is one.
+    pub(super) fn finish_upload(&self) -> impl Future<Output = ()> {
+        poll_fn(|cx| {
+            self.abort_waker.register(cx.waker());
+            self.poll_upload(cx)
+        })
+    }
+
+    pub(super) fn cancel_upload(&self) {
+        if let Some(upload) = self.upload.take() {
+            upload.cancel();
+        }
     }
 
     /// Stores the handle for an upgrade. Even if that is denied, hyper hands the connection over instead of closing it.

@@ -75,6 +75,12 @@ impl<'a, S: ProxySide> DirectServer<'a, S> {
             let mut exchange = pin!(self.exchange(head));
             poll_fn(|cx| self.poll_exchange(cx, exchange.as_mut())).await?;
 
+            if self.call.is_uploading() {
+                poll_fn(|cx| self.client.poll_flush(cx)).await?;
+                self.call.finish_upload().await;
+                self.client.get()?.discard_buffered_body();
+            }
+
             let client = self.client.get()?;
             if !client.is_persistent() || client.is_reading_body() {
                 break;
@@ -173,21 +179,15 @@ impl<'a, S: ProxySide> DirectServer<'a, S> {
         }
     }
 
-    /// Sends a response, and meanwhile any rest of its request. The end of a response may be left for [`Self::serve`]
-    /// to flush.
+    /// Sends a response. Its end may be left for [`Self::serve`] to flush.
     async fn respond(&self, response: DirectResponse, is_head: bool) -> io::Result<()> {
         let Message { head, mut body } = response;
         body.omit_trailers();
-
-        let mut upload = body.take_upload();
         self.queue_head(head, &body, is_head)?;
 
         let mut body = Some(body);
         let sending = poll_fn(|cx| {
-            upload.take_if(|upload| upload.poll(cx).is_ready());
             let sent = self.client.poll_send(cx, &mut body);
-
-            upload.take_if(|_| body.is_none());
             if self.client.detach_flush() { Poll::Ready(Ok(())) } else { sent }
         });
         sending.await.inspect_err(|_| self.call.in_flight.abort(Reason::Reset))
@@ -200,7 +200,8 @@ impl<'a, S: ProxySide> DirectServer<'a, S> {
         }
 
         let is_ending = self.is_shutting_down.get() || self.side.accepted_during_drain() || !client.is_persistent();
-        if is_ending || client.is_reading_body() || self.call.should_close() {
+        let has_unread_body = client.is_reading_body() && !self.call.is_uploading();
+        if is_ending || has_unread_body || self.call.should_close() {
             head.fields_mut().insert(&header::CONNECTION, &HeaderValue::from_static("close"));
         }
 

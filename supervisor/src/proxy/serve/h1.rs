@@ -27,7 +27,7 @@ use super::graceful::{GracefulShutdown, until_idle};
 use super::unserved::UnservedGuard;
 use super::{
     CallState, NoResponseError, PrepareError, ProxySide, ServeOutcome, forward, is_probe, mcp, prepare_hyper,
-    probe_response, still_allows, upgrade,
+    probe_response, still_allows, upgrade, upload,
 };
 use crate::cause::log_cause;
 use crate::conn::body::{InboundBody, ResponseBody};
@@ -114,6 +114,10 @@ pub(crate) async fn serve(
         is_dormant: false,
     };
     let close_reason = server.run(io).await;
+
+    if call.is_uploading() {
+        Box::pin(upload::finish_all(side, &[&call], close_watcher)).await;
+    }
 
     let close_reason = match call.pending_upgrade.take() {
         None => {
@@ -204,6 +208,8 @@ impl<S: ProxySide> Http1Server<'_, S> {
         let mut last_write = LastWrite::new(&self.validator);
         loop {
             match self.drive(Pin::new(&mut connection), |validator| last_write.idle_since(validator)).await {
+                // hyper would stop reading the upload if it has written its last response.
+                Interrupt::Shutdown if call.is_uploading() => self.close_after_grace(),
                 Interrupt::Shutdown => Pin::new(&mut connection).graceful_shutdown(),
                 Interrupt::Idle => break,
                 Interrupt::Finished(()) => return self.finish(),
@@ -229,7 +235,7 @@ impl<S: ProxySide> Http1Server<'_, S> {
         let release_delay = RELEASE_DELAY.min(side.limits().idle_timeout);
 
         let mut release = poll_fn(|cx| {
-            let Some(since) = idle_since(validator) else { return Poll::Pending };
+            let Some(since) = idle_since(validator).filter(|_| !call.is_uploading()) else { return Poll::Pending };
             ready!(call.in_flight.timer.poll_until(since + release_delay, cx));
             if validator.is_idle() { Poll::Ready(()) } else { Poll::Pending }
         });
@@ -262,6 +268,7 @@ impl<S: ProxySide> Http1Server<'_, S> {
                 },
                 result = poll_fn(|cx| {
                     let result = connection.as_mut().poll(cx);
+                    let _ = call.poll_upload(cx);
                     set_busy(call.in_flight.is_active());
                     result
                 }) => {
@@ -362,6 +369,11 @@ pub(super) async fn handle_request<S: ProxySide>(
     pending: UnservedGuard<'_, S>,
     inserts: &InsertQueue,
 ) -> Result<Response<ResponseBody>, NoResponseError> {
+    // hyper reads the next request once it has passed on the last of the previous one.
+    if call.is_uploading() {
+        call.finish_upload().await;
+    }
+
     if is_probe(side, request.method(), request.headers()) {
         pending.disarm();
         return Ok(announce_close(probe_response(), call));

@@ -27,7 +27,7 @@ use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::graceful::drain_grace_period;
 use super::unserved::{self, UnservedGuard};
-use super::{CallState, ProxySide, ServeOutcome, sniff, still_allows, stream};
+use super::{CallState, ProxySide, ServeOutcome, sniff, still_allows, stream, upload};
 use crate::cause::log_cause;
 use crate::conn::HttpLimits;
 use crate::conn::body::InboundBody;
@@ -117,7 +117,12 @@ pub(super) async fn serve(
     };
 
     let outcome = server.run(close_watcher).await;
-    server.end(&outcome).await;
+    let calls = server.end(&outcome).await;
+
+    let uploading: Vec<_> = calls.iter().map(Rc::as_ref).collect();
+    if !uploading.is_empty() {
+        upload::finish_all(side, &uploading, close_watcher).await;
+    }
     outcome
 }
 
@@ -327,8 +332,8 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
     /// Sends a final GOAWAY and closes the connection.
     ///
     /// Open streams end with the connection rather than being reset individually, so the client sees a server shutdown
-    /// and retries elsewhere.
-    async fn end(mut self, outcome: &ServeOutcome) {
+    /// and retries elsewhere. Returns the calls whose uploads have outlasted their responses.
+    async fn end(mut self, outcome: &ServeOutcome) -> Vec<Rc<CallState>> {
         let abort_reason = if self.client_closed { Reason::Done } else { outcome.reason };
         for call in self.calls.values() {
             // Must precede dropping the bodies, whose audit records include the abort reason.
@@ -360,6 +365,8 @@ impl<'a, S: ProxySide> Http2Server<'a, S> {
             drop(stream);
             self.slice.renew(pod).await;
         }
+
+        self.calls.into_values().filter(|call| call.is_uploading()).collect()
     }
 }
 

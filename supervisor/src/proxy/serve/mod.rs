@@ -25,13 +25,14 @@ mod sniff;
 mod stream;
 mod unserved;
 mod upgrade;
+mod upload;
 
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use http::{Method, Request, Response, Uri, request};
+use http::{HeaderValue, Method, Request, Response, Uri, request};
 use http_body_util::Full;
 use nova_audit::{DetailCode, Reason};
 use nova_engine::input::McpMessage;
@@ -52,9 +53,9 @@ use crate::limits::dial_queue::Ticket;
 use crate::limits::flow::Flow;
 use crate::net::stream::{PrefixedStream, Stream};
 use crate::policy::active::PolicyCell;
-use crate::protocol::message::{Headers, Message, RequestParts};
-use crate::protocol::preamble::PROBE;
-use crate::proxy::copy::{self, ForwardRequest, SwitchedUpstream};
+use crate::protocol::message::{Headers, Message, RequestParts, ResponseParts};
+use crate::protocol::preamble::{PROBE, UPLOADING};
+use crate::proxy::copy::{self, Continuation, ForwardRequest, SwitchedUpstream};
 
 pub(crate) use self::authority::{AuthorityCache, ParsedAuthority};
 pub(crate) use self::call::{CallState, NoResponseError};
@@ -368,7 +369,7 @@ async fn forward<R: OutboundRequest>(
         side.connect(&permit, selection, ticket, record).await
     };
     let exchange = call.start_exchange(&permit, &meter, record);
-    let result = pin!(copy::forward(forward, exchange, is_websocket, connect)).instrument(span).await;
+    let result = pin!(copy::forward(forward, exchange, is_websocket, call.is_http2(), connect)).instrument(span).await;
 
     // When connections are queued for admission, do not hold a reservation while idle.
     if !side.endpoint().make_room(side.flow()) || side.should_reconnect() {
@@ -376,13 +377,19 @@ async fn forward<R: OutboundRequest>(
     }
 
     match result {
-        Ok((response, None)) => {
-            if !meter.is_done() {
-                call.on_early_response();
+        Ok((response, Continuation::None)) => Ok(response),
+        Ok((mut response, Continuation::Upload { upload, keeps_alive })) => {
+            if !keeps_alive && !meter.is_done() {
+                call.close_after_response();
             }
+            if side.is_supervisor() && !call.is_http2() {
+                response.head.headers_mut().set(UPLOADING, &HeaderValue::from_static("1"));
+            }
+
+            call.continue_upload(upload);
             Ok(response)
         }
-        Ok((response, Some(switched))) => {
+        Ok((response, Continuation::Switched(switched))) => {
             let SwitchedUpstream { stream: upstream, exchange } = *switched;
             let client = call.client_upgrade.take().ok_or(NoResponseError)?;
             call.pending_upgrade.replace(Some(Box::new(PendingUpgrade { client, upstream, permit, exchange })));

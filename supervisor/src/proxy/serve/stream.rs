@@ -56,6 +56,8 @@ pub(super) async fn serve<S: ProxySide>(
         if let Err(error) = handle_request(side, request, respond, &mut watcher).await {
             log_cause!(&error, "HTTP/2 client stream failed");
         }
+
+        call.cancel_upload();
         !call.in_flight.is_aborted()
     });
 
@@ -149,17 +151,32 @@ async fn handle_request(
     let is_grpc = ErrorFormat::from_headers(&head.headers) == ErrorFormat::Grpc;
     let mut stream = respond.send_response(Response::from_parts(head, ()), end_of_stream)?;
 
-    if end_of_stream {
-        return Ok(());
-    }
-
     // A client that has been denied may not hold its stream for as long as an allowed one.
     let limits = side.limits();
     let is_error = matches!(body, ResponseBody::Text(_));
     let stall_timeout = if is_error { limits.request_head.head_timeout } else { limits.response_timeout };
 
-    let sent = send_body(body, is_grpc, &mut stream, watcher, stall_timeout).await;
+    let sent = if end_of_stream {
+        drop(body);
+        Ok(())
+    } else {
+        send_body(body, is_grpc, &mut stream, watcher, stall_timeout).await
+    };
+
+    let sent = match sent {
+        Ok(()) if watcher.call.is_uploading() => finish_upload(&mut stream, watcher).await,
+        sent => sent,
+    };
     sent.or_else(|interrupt| interrupt.finish(|code| stream.send_reset(code)))
+}
+
+/// Continues the upload after its response, unless the stream ends first.
+async fn finish_upload(
+    stream: &mut SendStream<Bytes>,
+    watcher: &mut StreamWatcher<'_>,
+) -> Result<(), InterruptedError> {
+    let call = watcher.call;
+    poll_fn(|cx| watcher.poll_unless_interrupted(stream.poll_reset(cx), cx, |cx| call.poll_upload(cx))).await
 }
 
 /// Reads and authorizes an MCP message, unless the stream ends first.
@@ -269,7 +286,7 @@ impl StreamWatcher<'_> {
         }
     }
 
-    /// Polls `poll_inner` unless the stream has been aborted or reset.
+    /// Polls `poll_inner`, and any upload that accompanies the response, unless the stream has been aborted or reset.
     fn poll_unless_interrupted<T>(
         &mut self,
         reset: Poll<Result<ErrorCode, h2::Error>>,
@@ -287,7 +304,11 @@ impl StreamWatcher<'_> {
         match reset {
             Poll::Ready(Ok(code)) => Poll::Ready(Err(InterruptedError::Reset(code.into()))),
             Poll::Ready(Err(error)) => Poll::Ready(Err(InterruptedError::Reset(error))),
-            Poll::Pending => poll_inner(cx).map(Ok),
+            Poll::Pending => {
+                let polled = poll_inner(cx);
+                let _ = self.call.poll_upload(cx);
+                polled.map(Ok)
+            }
         }
     }
 }

@@ -143,6 +143,7 @@ pub(super) fn network(record: &NetworkRecord, reason: Reason, cause: String, por
         | Reason::Unsupported
         | Reason::IdleTimeout
         | Reason::BodyTimeout
+        | Reason::UploadCut
         | Reason::BodyTooLarge
         | Reason::MaxLifetime
         | Reason::Done

@@ -176,6 +176,7 @@ pub(super) fn network(record: &NetworkRecord, reason: Reason, cause: String) -> 
         | Reason::GuestUnreachable
         | Reason::Unsupported
         | Reason::BodyTimeout
+        | Reason::UploadCut
         | Reason::BodyTooLarge
         | Reason::MaxLifetime
         | Reason::Done
