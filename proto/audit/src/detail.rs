@@ -267,6 +267,8 @@ pub enum DetailCode {
     IdleClosed,
     /// HTTP/2 does not work with the upstream.
     Http2,
+    /// The request's body starts like a request, which became known only after its head was sent.
+    RequestInBody,
     /// The client's connection ended before the request was processed.
     Unserved,
     /// A datagram was too large, or caused an ICMP error.

@@ -122,6 +122,11 @@ impl Http1Connection {
         is_open && !self.is_retired && self.validator.is_reusable()
     }
 
+    /// Returns whether the server is a supervisor that parses the requests.
+    pub(super) fn is_supervisor(&self) -> bool {
+        self.callee.as_ref().is_some_and(|callee| callee.filters_headers)
+    }
+
     /// Returns whether the upstream has closed an idle connection or sent data on it, which no task watches for on the
     /// direct path. This makes no system call unless the socket has become readable.
     pub(super) fn has_idle_event(&self) -> bool {

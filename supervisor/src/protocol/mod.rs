@@ -2,6 +2,7 @@
 
 pub mod client_hello;
 pub mod dns;
+pub(crate) mod first_line;
 pub mod headers;
 pub mod mcp;
 pub mod message;

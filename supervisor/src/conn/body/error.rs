@@ -30,6 +30,9 @@ pub(crate) enum BodyError {
     /// The body announces signed `aws-chunked` framing and does not follow it.
     #[error("invalid aws-chunked request body")]
     BadChunks,
+    /// The request body starts like a request, and its server has not been told to close the connection.
+    #[error("the request body starts with a request line")]
+    RequestLine,
     /// The response contains the secret that was injected into the request.
     #[error("the response echoes the request's credential")]
     CredentialEchoed,

@@ -1,5 +1,6 @@
 //! Request bodies being forwarded upstream.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -22,6 +23,7 @@ use crate::conn::expect::{ContinueSignal, ContinueWaiter};
 use crate::conn::limits::{BodyRules, PacedBody};
 use crate::conn::meter::RequestBodyMeter;
 use crate::credentials::sigv4::ChunkSigner;
+use crate::protocol::first_line::{FirstLine, LineKind};
 use crate::protocol::headers::strip_trailers;
 
 /// How long an oversized body is read and discarded. Most clients read no response until they have sent all of it.
@@ -181,8 +183,17 @@ enum BodyKind {
     Metered(Box<MeteredBody>),
     /// Another body, which may be taken back for a retry.
     Recorded(RecordedBody<RequestBody>),
-    /// The chunks of an earlier attempt, which are already metered and signed, and the rest of the body.
+    /// Chunks that have been read before, which are already metered and signed, and the rest of the body.
     Replayed(Box<(VecDeque<Bytes>, RequestBody)>),
+    Watched(Box<WatchedBody>),
+}
+
+/// A body that must not start with a request line.
+struct WatchedBody {
+    inner: RequestBody,
+    /// `None` once it is known to be something else.
+    first_line: Option<FirstLine>,
+    has_failed: Rc<Cell<bool>>,
 }
 
 struct MeteredBody {
@@ -223,6 +234,25 @@ impl RequestBody {
     /// Returns a recorded body from its start, or `None` if too much of it has been sent.
     pub(crate) fn replay(recorder: BodyRecorder<Self>) -> Option<Self> {
         Some(Self(BodyKind::Replayed(Box::new(recorder.take()?))))
+    }
+
+    /// Polls for the first chunk of a body that has data, and whether it is also the last. The body still yields it.
+    pub(crate) fn poll_peek(&mut self, cx: &mut Context<'_>) -> Poll<Result<(Bytes, bool), BodyError>> {
+        let frame = ready!(Pin::new(&mut *self).poll_frame(cx)).transpose()?;
+        let Some(chunk) = frame.and_then(|frame| frame.into_data().ok()) else {
+            return Poll::Ready(Ok((Bytes::new(), true)));
+        };
+
+        let is_last = self.is_end_stream();
+        let rest = std::mem::take(self);
+        self.0 = BodyKind::Replayed(Box::new((VecDeque::from([chunk.clone()]), rest)));
+        Poll::Ready(Ok((chunk, is_last)))
+    }
+
+    /// Makes the body fail, and set `has_failed`, instead of yielding the chunk that makes its start a request line.
+    pub(crate) fn fail_on_request_line(&mut self, has_failed: Rc<Cell<bool>>) {
+        let inner = std::mem::take(self);
+        self.0 = BodyKind::Watched(Box::new(WatchedBody { inner, first_line: Some(FirstLine::default()), has_failed }));
     }
 
     /// Replaces the signatures of a new `aws-chunked` body as it streams.
@@ -358,6 +388,23 @@ impl MeteredBody {
     }
 }
 
+impl WatchedBody {
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        let frame = ready!(Pin::new(&mut self.inner).poll_frame(cx));
+        let data = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());
+
+        match self.first_line.as_mut().zip(data).map(|(line, data)| line.push(data)) {
+            Some(LineKind::Request) => {
+                self.has_failed.set(true);
+                return Poll::Ready(Some(Err(BodyError::RequestLine)));
+            }
+            Some(LineKind::Other) => self.first_line = None,
+            Some(LineKind::Unknown) | None => {}
+        }
+        Poll::Ready(frame)
+    }
+}
+
 impl Body for RequestBody {
     type Data = Bytes;
     type Error = BodyError;
@@ -367,6 +414,7 @@ impl Body for RequestBody {
             BodyKind::Empty => Poll::Ready(None),
             BodyKind::Metered(body) => body.poll_frame(cx),
             BodyKind::Recorded(body) => body.poll_frame(cx),
+            BodyKind::Watched(body) => body.poll_frame(cx),
             BodyKind::Replayed(body) => match body.0.pop_front() {
                 Some(chunk) => Poll::Ready(Some(Ok(Frame::data(chunk)))),
                 None => Pin::new(&mut body.1).poll_frame(cx),
@@ -379,6 +427,7 @@ impl Body for RequestBody {
             BodyKind::Empty => true,
             BodyKind::Metered(body) => body.inner.is_end_stream() && body.paced.is_empty(),
             BodyKind::Recorded(body) => body.is_end_stream(),
+            BodyKind::Watched(body) => body.inner.is_end_stream(),
             BodyKind::Replayed(body) => body.0.is_empty() && body.1.is_end_stream(),
         }
     }
@@ -388,6 +437,7 @@ impl Body for RequestBody {
             BodyKind::Empty => SizeHint::with_exact(0),
             BodyKind::Metered(body) => body.inner.size_hint(),
             BodyKind::Recorded(body) => body.size_hint(),
+            BodyKind::Watched(body) => body.inner.size_hint(),
             BodyKind::Replayed(body) => {
                 let replayed: u64 = body.0.iter().map(|chunk| chunk.len() as u64).sum();
                 let total = body.1.size_hint().exact().map(|remaining| remaining.saturating_add(replayed));

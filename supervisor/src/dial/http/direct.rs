@@ -12,6 +12,7 @@ use nova_audit::Reason;
 use nova_framing::ValidatorHandle;
 use nova_framing::direct::{RequestHead, ResponseHead};
 
+use super::unread_body::BodyCheck;
 use super::via_hyper::send_http2;
 use super::{Attempt, HttpUpstream, OutboundRequest, SendError, SendResult, UpstreamKind, UpstreamResponse};
 use crate::cause::log_cause;
@@ -83,6 +84,8 @@ impl OutboundRequest for DirectRequest {
         let Some(upstream) = connection.direct().await else { return Err(SendError::Unsent(self)) };
 
         BodyFraming::new(&self.head.method, &self.body).set_http1_headers(&mut self.head.fields);
+        let check = BodyCheck::start(connection, &mut self.head.fields, &mut self.body).await?;
+
         let has_body = !self.body.is_end_stream();
         if upstream.with(|upstream| upstream.queue_request(&mut self.head, has_body)).is_err() {
             return Err(SendError::Unsent(self));
@@ -90,9 +93,11 @@ impl OutboundRequest for DirectRequest {
 
         let body = {
             let Message { head, mut body } = *self;
-            if attempt.may_retry(connection, &head.method) {
+            if attempt.may_retry(connection, &head.method) || check.may_retry() {
                 *copy = Some(RetryCopy::new(head, &mut body));
             }
+
+            check.watch(&mut body);
             body
         };
 
@@ -103,7 +108,7 @@ impl OutboundRequest for DirectRequest {
             Some(Ok(response)) => Ok(response),
             Some(Err(error)) => {
                 log_cause!(&error, "upstream HTTP/1 request failed");
-                Err(attempt.http1_failure(connection, &error, copy.take()))
+                Err(check.failure(copy).unwrap_or_else(|| attempt.http1_failure(connection, &error, copy.take())))
             }
             None => Err(SendError::Failed(Reason::UpstreamTimeout, None)),
         }

@@ -2,6 +2,7 @@
 //! multiplexed HTTP/2.
 
 mod direct;
+mod unread_body;
 mod via_hyper;
 
 use std::future::poll_fn;
@@ -249,6 +250,8 @@ pub(crate) enum SendError<R> {
     IdleClosed(R),
     /// HTTP/2 does not work with this upstream. Holds the request if it can be retried.
     Http2Unusable(Option<R>),
+    /// The connection was aborted before the body could run as a request. The request is now safe to send.
+    RequestInBody(R),
     /// The exchange failed, with this audit reason and detail.
     Failed(Reason, Option<DetailCode>),
 }

@@ -7,6 +7,7 @@ use hyper::body::Body;
 use nova_audit::{DetailCode, Reason};
 use nova_framing::{RejectReason, check_response};
 
+use super::unread_body::BodyCheck;
 use super::{
     Attempt, HttpUpstream, OutboundRequest, SendError, SendResult, UpstreamKind, UpstreamResponse, rejection_reason,
 };
@@ -70,13 +71,19 @@ async fn send_http1(
     attempt: &Attempt<'_, impl InterimHandler>,
     copy: &mut Option<RetryCopy<request::Parts>>,
 ) -> SendResult<HyperRequest> {
-    let may_retry = attempt.may_retry(connection, request.method());
-    let Some(sender) = connection.hyper().await else { return Err(SendError::Unsent(request)) };
-
     version::to_http1(&mut request).map_err(|reason| SendError::Failed(reason, None))?;
+
+    let mut body = std::mem::take(request.body_mut());
+    let check = BodyCheck::start(connection, request.headers_mut(), &mut body).await?;
+    *request.body_mut() = body;
+
+    let may_retry = attempt.may_retry(connection, request.method()) || check.may_retry();
+    let Some(sender) = connection.hyper().await else { return Err(SendError::Unsent(request)) };
     if may_retry {
         *copy = Some(RetryCopy::from_request(&mut request));
     }
+
+    check.watch(request.body_mut());
 
     let has_body = !request.body().is_end_stream();
     let on_interim = attempt.on_interim.clone();
@@ -95,7 +102,9 @@ async fn send_http1(
     log_cause!(error.error(), "upstream HTTP/1 request failed");
     match error.take_message() {
         Some(request) => Err(SendError::Unsent(Box::new(request))),
-        None => Err(attempt.http1_failure(connection, error.error(), copy.take())),
+        None => {
+            Err(check.failure(copy).unwrap_or_else(|| attempt.http1_failure(connection, error.error(), copy.take())))
+        }
     }
 }
 

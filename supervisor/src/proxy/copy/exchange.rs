@@ -158,7 +158,9 @@ pub(crate) async fn forward<R: OutboundRequest>(
     let keeps_alive = |upload: &dyn Upload| (is_accepted || is_login) && !was_withheld && upload.is_persistent();
 
     let keeps_alive = upload.as_deref().is_none_or(keeps_alive);
-    if !keeps_alive || (!is_login && upstream.is_callee_uploading(head.headers())) {
+    // A server that has declined a body may not expect it, although it was sent after a timeout.
+    let has_declined_body = !is_accepted && meter.continue_signal().is_some();
+    if !keeps_alive || (!is_login && (has_declined_body || upstream.is_callee_uploading(head.headers()))) {
         upstream.retire();
     }
 
@@ -327,6 +329,7 @@ async fn send_with_retries<R: OutboundRequest>(
                 let retry = retry.ok_or(Reason::UpstreamMalformed)?;
                 (retry, Reason::UpstreamMalformed, Some(DetailCode::Http2))
             }
+            SendError::RequestInBody(retry) => (retry, Reason::Malformed, Some(DetailCode::RequestInBody)),
             SendError::Unsent(_) | SendError::Unprocessed(_) | SendError::IdleClosed(_) => {
                 return Err(Reason::UpstreamClosed);
             }

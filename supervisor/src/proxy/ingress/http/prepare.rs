@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use http::uri::Scheme;
-use http::{HeaderValue, Version, header};
+use http::{Version, header};
 use nova_audit::{DetailCode, Reason};
 use nova_engine::input::McpMessage;
 use nova_model::host::Authority;
@@ -122,14 +122,12 @@ impl Connection<'_> {
         let rules = body_rules(&self.limits, &body, protocol);
         let pool = self.sessions.select(Rc::clone(pool), head.headers());
 
+        // A response that declines the body ends the connection.
         let may_close = !is_upgrade && !pool.is_session();
         let awaits_continue = expects_continue && may_close && forwards_expectation(&body, protocol);
         let (mut body, meter) = RequestBody::new(body, rules);
         if awaits_continue {
             await_continue(&mut head, &mut body);
-
-            // A slow app gets the body anyway. If it then rejects the request, it could take the body for the next one.
-            head.headers_mut().set(header::CONNECTION, &HeaderValue::from_static("close"));
         }
 
         let request = R::from_message(Message { head, body });
