@@ -184,6 +184,8 @@ pub enum DetailCode {
     CredentialHeadSize,
     CredentialBodyEncoding,
     CredentialChunkSignatures,
+    /// The response has a content coding in which it cannot be scanned for an echo.
+    CredentialResponseEncoding,
     /// The request has a placeholder, but only a rule without that credential allows it.
     PlaceholderRule,
     /// The request was forwarded without the app's own credential.

@@ -150,6 +150,10 @@ fn explain_network(record: &NetworkRecord, reason: Reason, port: &str) -> String
         ),
         Reason::GetBody => String::from("The GET or HEAD request had a body, and its rule has `get_body: deny`."),
         Reason::TokenFetchFailed => format!("Rule {rule} matched, but {fault}."),
+        Reason::CredentialEchoed if detail == Some(DetailCode::CredentialResponseEncoding) => String::from(
+            "The response had a Content-Encoding other than valid gzip or deflate. It could not be scanned for the \
+             secret, so it was withheld from the app.",
+        ),
         Reason::CredentialEchoed => String::from("The response contained the secret, so it was withheld from the app."),
         Reason::PolicyRevoked => String::from("The grant was removed while the connection was open."),
         Reason::NoPolicy => String::from("The supervisor had no active policy, so it denied every call."),

@@ -6,6 +6,7 @@ use std::io;
 use nova_framing::RejectReason;
 
 use crate::cause::{causes, describe};
+use crate::credentials::ScanError;
 
 /// An error that aborts a body. Its source carries the HTTP/2 error code, if any, with which the opposite stream is
 /// reset.
@@ -33,9 +34,9 @@ pub(crate) enum BodyError {
     /// The request body starts like a request, and its server has not been told to close the connection.
     #[error("the request body starts with a request line")]
     RequestLine,
-    /// The response contains the secret that was injected into the request.
-    #[error("the response echoes the request's credential")]
-    CredentialEchoed,
+    /// The response contains the secret that was injected into the request, or cannot be scanned for it.
+    #[error("the response was withheld")]
+    Withheld(#[from] ScanError),
     /// The trailers violate a rule. `source` has the error code with which the stream is reset.
     #[error("invalid trailers: {}", .reason.as_str())]
     InvalidTrailers { reason: RejectReason, source: h2::Error },

@@ -2,7 +2,6 @@
 
 use std::cell::RefMut;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ use crate::audit::Record;
 use crate::cause::log_cause;
 use crate::conn::Exchange;
 use crate::conn::limits::PacedBody;
-use crate::credentials::{EchoError, EchoScanner, Secret};
+use crate::credentials::{EchoError, ResponseScanner};
 use crate::limits::memory;
 use crate::protocol::headers::strip_trailers;
 
@@ -67,7 +66,7 @@ pub(crate) struct ForwardedBody {
     /// Whether the client would not receive trailers, so that the body ends with its declared length.
     omits_trailers: bool,
     /// Scans for the request's secret, which must not reach the client.
-    scanner: Option<EchoScanner>,
+    scanner: Option<Box<ResponseScanner>>,
     /// Trailers that arrived while the scanner was withholding data.
     trailers: Option<Box<Frame<Bytes>>>,
     /// Receives the trailers when hyper would drop them.
@@ -77,15 +76,15 @@ pub(crate) struct ForwardedBody {
 }
 
 impl ForwardedBody {
-    /// Wraps an upstream body. `exchange` ends with it, or with `upload` if that takes longer. The body fails if it
-    /// contains `secret`.
+    /// Wraps an upstream body. `exchange` ends with it, or with `upload` if that takes longer. The body fails if
+    /// `scanner` does.
     pub(crate) fn new(
         inner: UpstreamBody,
         is_bodiless: bool,
         exchange: Exchange,
         upstream: Box<dyn ReturnToPool>,
         upload: Option<EarlyUpload>,
-        secret: Option<Arc<Secret>>,
+        scanner: Option<Box<ResponseScanner>>,
     ) -> Box<Self> {
         let paced = PacedBody::new(exchange.in_flight().response_rules().cloned());
         Box::new(Self {
@@ -97,7 +96,7 @@ impl ForwardedBody {
             paced,
             hide_length: false,
             omits_trailers: false,
-            scanner: secret.map(EchoScanner::new),
+            scanner,
             trailers: None,
             trailer_sink: None,
             deferred_error: None,
@@ -127,7 +126,7 @@ impl ForwardedBody {
 
     /// Returns whether the scanner is withholding data or trailers.
     fn is_withholding(&self) -> bool {
-        self.trailers.is_some() || self.scanner.as_ref().is_some_and(EchoScanner::is_withholding)
+        self.trailers.is_some() || self.scanner.as_ref().is_some_and(|scanner| scanner.is_withholding())
     }
 
     /// Returns the remaining length according to the response head.
@@ -157,7 +156,7 @@ impl ForwardedBody {
     fn fail(&mut self, error: &BodyError) {
         let (reason, detail) = match (error, &self.upstream) {
             (BodyError::TimedOut, _) => (Reason::UpstreamTimeout, None),
-            (BodyError::CredentialEchoed, _) => (Reason::CredentialEchoed, None),
+            (BodyError::Withheld(error), _) => (Reason::CredentialEchoed, error.detail()),
             (BodyError::InvalidTrailers { reason, .. }, _) => (Reason::UpstreamMalformed, Some(reason.detail())),
             (error, _) if is_out_of_memory(error) => (Reason::LimitMemory, None),
             (_, Some(upstream)) => upstream.failure_reason(),
@@ -183,7 +182,7 @@ impl ForwardedBody {
         let error = frame.as_ref().ok().and_then(|frame| {
             let trailers = frame.as_ref()?.trailers_ref()?;
             if self.scanner.as_ref().is_some_and(|scanner| scanner.appears_in_headers(trailers)) {
-                return Some(BodyError::CredentialEchoed);
+                return Some(BodyError::Withheld(EchoError.into()));
             }
             let limits = self.upstream.as_ref().map_or_else(MessageLimits::default, |upstream| *upstream.limits());
             check_trailers(trailers, false, &limits).err().map(BodyError::invalid_trailers)
@@ -194,38 +193,27 @@ impl ForwardedBody {
     /// Polls for the next frame that neither contains the request's secret nor ends with a prefix of it.
     fn poll_scanned(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         loop {
-            if self.scanner.is_none() {
-                return self.poll_checked(cx);
+            let Some(scanner) = &mut self.scanner else { return self.poll_checked(cx) };
+            let data = ready!(scanner.poll_scan(cx))?;
+            if !data.is_empty() {
+                return Poll::Ready(Some(Ok(Frame::data(data))));
             }
             if let Some(trailers) = self.trailers.take() {
                 return Poll::Ready(Some(Ok(*trailers)));
             }
 
-            let frame = match ready!(self.poll_checked(cx)) {
-                Some(Ok(frame)) => Some(frame),
-                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
-                None => None,
-            };
-
-            let is_last = self.is_fully_received();
-            let is_end = frame.is_none();
-
-            let Some(scanner) = &mut self.scanner else { continue };
-            let scanned = match frame.map(Frame::into_data) {
-                Some(Ok(data)) => scanner.scan(&data, is_last),
+            let (data, is_last) = match ready!(self.poll_checked(cx)).transpose()?.map(Frame::into_data) {
+                Some(Ok(data)) => (data, self.is_fully_received()),
                 Some(Err(trailers)) => {
                     self.trailers = Some(Box::new(trailers));
-                    Ok(scanner.finish())
+                    (Bytes::new(), true)
                 }
-                None => Ok(scanner.finish()),
+                None if self.is_withholding() => (Bytes::new(), true),
+                None => return Poll::Ready(None),
             };
 
-            match scanned {
-                Err(EchoError) => return Poll::Ready(Some(Err(BodyError::CredentialEchoed))),
-                Ok(data) if !data.is_empty() => return Poll::Ready(Some(Ok(Frame::data(data)))),
-                Ok(_) if is_end => return Poll::Ready(None),
-                // The scanner withheld everything until more data arrives.
-                Ok(_) => {}
+            if let Some(scanner) = &mut self.scanner {
+                scanner.push(data, is_last);
             }
         }
     }

@@ -1,10 +1,13 @@
 //! Detects an injected credential in the response. An upstream that echoes the request in a header or in its body would
 //! otherwise leak the credential to the app.
 //!
-//! The secret is searched for verbatim, in base64 and in hex, both in the raw response and after unescaping it.
+//! The secret is searched for verbatim, in base64 and in hex, both in the raw response and after unescaping it. A
+//! compressed body is searched both as it is and decoded.
 
+mod compressed;
 mod patterns;
 mod redact;
+mod response;
 mod search;
 mod unescape;
 
@@ -14,7 +17,9 @@ use nova_engine::data::CredentialForm;
 
 use self::patterns::Patterns;
 pub use self::redact::Redactor;
-pub use self::search::{EchoError, EchoScanner};
+pub(crate) use self::response::{ResponseScanner, ScanError};
+pub(crate) use self::search::EchoError;
+use self::search::EchoScanner;
 use self::unescape::Unescaped;
 use super::Credential;
 use super::value::AwsKeys;

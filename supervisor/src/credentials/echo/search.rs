@@ -19,10 +19,10 @@ const MAX_ESCAPED_CHAR_LEN: usize = 8;
 /// The response body contains the injected secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("response body contains the injected credential")]
-pub struct EchoError;
+pub(crate) struct EchoError;
 
 /// Scans one response body for a secret.
-pub struct EchoScanner {
+pub(super) struct EchoScanner {
     secret: Arc<Secret>,
     /// The most recent bytes, enough to hold any incomplete match.
     window: Zeroizing<Vec<u8>>,
@@ -31,7 +31,7 @@ pub struct EchoScanner {
 }
 
 impl EchoScanner {
-    pub fn new(secret: Arc<Secret>) -> Self {
+    pub(super) fn new(secret: Arc<Secret>) -> Self {
         Self { secret, window: Zeroizing::default(), withheld: 0 }
     }
 
@@ -43,23 +43,25 @@ impl EchoScanner {
         self.withheld > 0
     }
 
+    /// Returns how many bytes at the end of the text so far could begin the secret.
+    pub(super) fn withheld_len(&self) -> usize {
+        self.withheld
+    }
+
+    /// Scans `chunk` of a text that is not forwarded itself.
+    pub(super) fn inspect(&mut self, chunk: &[u8]) -> Result<(), EchoError> {
+        self.search(chunk, false)?;
+        self.shrink_window();
+        Ok(())
+    }
+
     /// Scans `chunk` and returns the bytes that are safe to forward. Nothing is withheld if `is_last` is set.
     ///
     /// # Errors
     /// Fails if the secret occurs in `chunk` or ends in it.
     pub(crate) fn scan(&mut self, chunk: &Bytes, is_last: bool) -> Result<Bytes, EchoError> {
-        self.window.extend_from_slice(chunk);
-        if self.secret.appears_in(&self.window) {
-            self.withheld = 0;
-            return Err(EchoError);
-        }
-
         let previously_withheld = self.withheld;
-        self.withheld = if is_last {
-            0
-        } else {
-            self.secret.partial_match_len(&self.window).min(previously_withheld + chunk.len())
-        };
+        self.search(chunk, is_last)?;
 
         let end = self.window.len() - self.withheld;
         let output = if previously_withheld == 0 {
@@ -68,17 +70,26 @@ impl EchoScanner {
             Bytes::copy_from_slice(&self.window[self.window.len() - previously_withheld - chunk.len()..end])
         };
 
-        let retain = self.secret.max_partial_match_len().max(self.withheld);
-        let discard = self.window.len().saturating_sub(retain);
-        self.window.drain(..discard);
+        self.shrink_window();
         Ok(output)
     }
 
-    /// Returns the withheld bytes at the end of the body.
-    pub fn finish(&mut self) -> Bytes {
-        let remaining = Bytes::copy_from_slice(&self.window[self.window.len() - self.withheld..]);
-        self.withheld = 0;
-        remaining
+    fn search(&mut self, chunk: &[u8], is_last: bool) -> Result<(), EchoError> {
+        self.window.extend_from_slice(chunk);
+        if self.secret.appears_in(&self.window) {
+            self.withheld = 0;
+            return Err(EchoError);
+        }
+
+        let unforwarded = self.withheld + chunk.len();
+        self.withheld = if is_last { 0 } else { self.secret.partial_match_len(&self.window).min(unforwarded) };
+        Ok(())
+    }
+
+    fn shrink_window(&mut self) {
+        let retain = self.secret.max_partial_match_len().max(self.withheld);
+        let discard = self.window.len().saturating_sub(retain);
+        self.window.drain(..discard);
     }
 }
 

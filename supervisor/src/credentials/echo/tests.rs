@@ -41,7 +41,7 @@ fn scan_chunked(file: &str, form: &CredentialForm, body: &[u8], length: usize) -
         }
     }
 
-    output.extend_from_slice(&scanner.finish());
+    output.extend_from_slice(&scanner.scan(&Bytes::new(), true).unwrap());
     Ok(output)
 }
 
@@ -163,7 +163,7 @@ fn releases_only_short_prefix() {
     assert_eq!(scanner.scan(&Bytes::from("a sk_live_01"), false), Ok(Bytes::from("a ")));
     assert!(scanner.is_withholding());
     assert_eq!(scanner.scan(&Bytes::from("2 is another one"), false), Ok(Bytes::from("sk_live_012 is another one")));
-    assert_eq!(scanner.finish(), Bytes::new());
+    assert!(!scanner.is_withholding());
 }
 
 /// Escapes each character in the URL, JSON, HTML or `\x` style selected by `styles`, or leaves it as is.

@@ -16,7 +16,7 @@ use crate::conn::body::{
 };
 use crate::conn::reply::{DECISION_ID, decision_id_header};
 use crate::conn::{Exchange, InterimResponses};
-use crate::credentials::{Secret, SentToken};
+use crate::credentials::{ResponseScanner, Secret, SentToken};
 use crate::dial::{
     Attempt, ConnectionRequirements, HttpUpstream, InterimHandler, OpenedUpstream, OutboundRequest, Pool,
     PooledUpstream, ResponseTimeout, Selection, SendError, SendMarker, UpstreamProtocol, UpstreamResponse, send,
@@ -147,6 +147,16 @@ pub(crate) async fn forward<R: OutboundRequest>(
     }
 
     let is_bodiless = is_head || is_bodiless(head.status());
+    let secret = secret.filter(|_| !is_bodiless && !body.is_end_stream());
+    let scanner = match secret.map(|secret| ResponseScanner::new(secret, head.status(), head.headers())).transpose() {
+        Ok(scanner) => scanner,
+        Err(error) => {
+            exchange.record().set_detail(error.detail());
+            exchange.record().set_fault(error.to_string());
+            return Err(fail(exchange, true, Reason::CredentialEchoed));
+        }
+    };
+
     if is_head || head.status() == StatusCode::NOT_MODIFIED {
         // Some servers send a body anyway, and late, so do not share the connection with other clients.
         upstream.pin_to(&quota);
@@ -178,7 +188,7 @@ pub(crate) async fn forward<R: OutboundRequest>(
     exchange.record().read_grpc_status(head.headers());
 
     let upstream = PooledUpstream::new(upstream, pool);
-    let body = ForwardedBody::new(body, is_bodiless, exchange, upstream, upload.clone(), secret);
+    let body = ForwardedBody::new(body, is_bodiless, exchange, upstream, upload.clone(), scanner);
     let continuation = upload.map_or(Continuation::None, |upload| Continuation::Upload { upload, keeps_alive });
     Ok((Message { head, body: ResponseBody::Forwarded(body) }, continuation))
 }

@@ -175,14 +175,13 @@ fn process_body(
     injection.substitute_body(head, kind, bytes, guest.spec.limits.max_buffered_body_bytes)
 }
 
-/// Returns the secret that the response must not echo, and disables response compression, which would hide it.
+/// Returns the secret that the response must not echo, and asks for a response without compression.
 pub(super) fn prepare_leak_check(injected: &[GrantedCredential], headers: &mut impl Headers) -> Option<Arc<Secret>> {
     let secrets = injected.iter().filter_map(|granted| granted.credential.injected_secret(&granted.form));
     let secret = secrets.reduce(|merged, next| Arc::new(merged.merge(&next)))?;
 
-    if headers.has(header::ACCEPT_ENCODING) {
-        headers.set(header::ACCEPT_ENCODING, &HeaderValue::from_static("identity"));
-    }
+    // A request without the header accepts every coding (RFC 9110, section 12.5.3).
+    headers.set(header::ACCEPT_ENCODING, &HeaderValue::from_static("identity"));
     headers.unset(HeaderName::from_static("grpc-accept-encoding"));
     Some(secret)
 }
