@@ -28,6 +28,8 @@ pub struct CountedIo<S> {
     frames: Rc<RefCell<FrameTracker>>,
     flood_signal: FloodSignal,
     closing: Option<LingeringClose>,
+    /// The error of a write to a client that has closed. It is reported at the end of the input.
+    write_error: Option<io::ErrorKind>,
     socket_names: Option<Box<AuthorityRewriter>>,
     /// Dropped after the stream.
     guard: Option<Box<dyn Any>>,
@@ -146,6 +148,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
             frames,
             flood_signal: FloodSignal::default(),
             closing: None,
+            write_error: None,
             socket_names: None,
             guard: None,
         }
@@ -186,6 +189,31 @@ impl<S: AsyncRead + AsyncWrite + Unpin> CountedIo<S> {
     pub fn flood_signal(&self) -> FloodSignal {
         self.flood_signal.clone()
     }
+
+    /// Polls a write or a flush, or returns `discarded` if the client has closed.
+    ///
+    /// A client may close once it has an early response and has sent its request. h2 would give up at the next
+    /// WINDOW_UPDATE, with the end of that request unread.
+    fn poll_output<T>(
+        &mut self,
+        discarded: T,
+        poll: impl FnOnce(Pin<&mut S>) -> Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        if self.write_error.is_none() {
+            match ready!(poll(Pin::new(&mut self.inner))) {
+                Err(error) if self.peer == PeerRole::Client && is_closed(&error) => {
+                    self.write_error = Some(error.kind())
+                }
+                result => return Poll::Ready(result),
+            }
+        }
+
+        Poll::Ready(Ok(discarded))
+    }
+}
+
+fn is_closed(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset)
 }
 
 impl<S> Drop for CountedIo<S> {
@@ -213,6 +241,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for CountedIo<S> {
 
         let before = buf.filled().len();
         ready!(Pin::new(&mut this.inner).poll_read(cx, buf))?;
+        if let Some(kind) = this.write_error.filter(|_| buf.filled().len() == before) {
+            return Poll::Ready(Err(kind.into()));
+        }
 
         if let Some(names) = &mut this.socket_names {
             names.rewrite(&mut buf.filled_mut()[before..]);
@@ -232,7 +263,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for CountedIo<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for CountedIo<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let written = ready!(Pin::new(&mut this.inner).poll_write(cx, buf))?;
+        let written = ready!(this.poll_output(buf.len(), |inner| inner.poll_write(cx, buf)))?;
         this.frames.borrow_mut().on_sent(&buf[..written]);
         Poll::Ready(Ok(written))
     }
@@ -243,7 +274,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for CountedIo<S> {
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        let written = ready!(Pin::new(&mut this.inner).poll_write_vectored(cx, bufs))?;
+        let total = bufs.iter().map(|buf| buf.len()).sum();
+        let written = ready!(this.poll_output(total, |inner| inner.poll_write_vectored(cx, bufs)))?;
+
         let mut remaining = written;
         for buf in bufs {
             let part = &buf[..remaining.min(buf.len())];
@@ -259,7 +292,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for CountedIo<S> {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().inner).poll_flush(cx)
+        self.get_mut().poll_output((), |inner| inner.poll_flush(cx))
     }
 
     /// Uses a lingering close for clients, which may still be sending, so that a reset cannot overtake the GOAWAY.
@@ -278,6 +311,20 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
     use super::*;
+
+    #[tokio::test]
+    async fn reads_closed_client_to_its_end() {
+        let (mut client, io) = duplex(64);
+        client.write_all(b"PRI").await.unwrap();
+        drop(client);
+
+        let mut io = CountedIo::new(io, PeerRole::Client);
+        io.write_all(&[0; 9]).await.unwrap();
+
+        let mut input = Vec::new();
+        assert_eq!(io.read_to_end(&mut input).await.unwrap_err().kind(), io::ErrorKind::BrokenPipe);
+        assert_eq!(input, b"PRI");
+    }
 
     #[tokio::test]
     async fn tiny_frames_spend_budget() {
