@@ -90,11 +90,23 @@ function describeRequest(request, response) {
   });
 }
 
+const acceptedSums = [];
+
+/** Responds to a POST before it reads the body, and to a GET with the checksums of those bodies. */
+function accept(request, response) {
+  if (request.method === "GET") return response.setHeader("Content-Type", "application/json").end(JSON.stringify(acceptedSums));
+  const sum = createHash("sha256");
+  request.on("data", (part) => sum.update(part));
+  request.on("end", () => acceptedSums.push(sum.digest("hex")));
+  response.writeHead(202).end("accepted");
+}
+
 function serve(request, response) {
   const [, first, second, third] = request.url.split("?")[0].split("/");
   // Ignore client disconnects.
   response.on("error", () => {});
   if (first === "seen") return describeRequest(request, response);
+  if (first === "accept") return accept(request, response);
   request.resume();
   switch (first) {
     case "bytes":

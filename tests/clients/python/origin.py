@@ -82,11 +82,26 @@ async def describe_request(request):
     return response
 
 
+accepted_sums = []
+
+
+async def accept(request):
+    """Responds to a POST before it reads the body, and to a GET with the checksums of those bodies."""
+    if request.method == "GET":
+        return web.json_response(accepted_sums)
+    response = web.Response(status=202, text="accepted")
+    await response.prepare(request)
+    await response.write_eof()
+    accepted_sums.append(hashlib.sha256(await request.read()).hexdigest())
+    return response
+
+
 app = web.Application(client_max_size=0)
 app.router.add_route("*", "/bytes/{size}/{end}", send_bytes)
 app.router.add_route("*", "/status/{code}", status)
 app.router.add_route("*", "/fields", fields)
 app.router.add_route("*", "/moved", moved)
+app.router.add_route("*", "/accept", accept)
 app.router.add_route("*", "/gzip", send_gzip)
 app.router.add_route("*", "/seen{rest:.*}", describe_request)
 context = None

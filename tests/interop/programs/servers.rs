@@ -53,6 +53,8 @@ pub(crate) const SERVERS: &[Server] = &[
     Server { name: "http.server", kind: ServerKind::Files, http2: (false, false), command: web::http_server },
     // Apache also supports cleartext HTTP/2, but git does not.
     Server { name: "git", kind: ServerKind::Other, http2: (false, true), command: git::server },
+    Server { name: "gunicorn", kind: ServerKind::Other, http2: (false, false), command: web::gunicorn },
+    Server { name: "gunicorn-threads", kind: ServerKind::Other, http2: (false, false), command: web::gunicorn_threads },
     Server { name: "grpc-go", kind: ServerKind::Other, http2: (true, true), command: grpc_go },
     Server { name: "grpc-python", kind: ServerKind::Other, http2: (true, true), command: grpc_python },
     Server { name: "redis", kind: ServerKind::Other, http2: (false, false), command: databases::redis },

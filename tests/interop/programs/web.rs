@@ -1,5 +1,6 @@
-//! Static file servers.
+//! Web servers other than the origins.
 
+use std::fs;
 use std::path::Path;
 use std::process::Command;
 
@@ -10,6 +11,33 @@ use super::server_env::ServerEnv;
 pub(crate) fn http_server(env: &ServerEnv) -> Command {
     let mut command = env.configure(script(Path::new(PYTHON), "python/files.py"));
     command.arg("--root").arg(env.write_document_root());
+    command
+}
+
+/// Serves only the `/accept` of the origin servers. The default worker closes the connection after each response.
+pub(crate) fn gunicorn(env: &ServerEnv) -> Command {
+    let app = "import hashlib, json
+sums = []
+def application(request, start_response):
+    if request['REQUEST_METHOD'] == 'GET':
+        start_response('200 OK', [('Content-Type', 'application/json')])
+        yield json.dumps(sums).encode()
+    else:
+        start_response('202 Accepted', [('Content-Length', '8')])
+        yield b'accepted'
+        sums.append(hashlib.sha256(request['wsgi.input'].read()).hexdigest())
+";
+    fs::write(env.path().join("accept.py"), app).unwrap();
+
+    let mut command = Command::new(PYTHON);
+    command.args(["-m", "gunicorn", "--bind", &format!("127.0.0.1:{}", env.port), "accept"]).current_dir(env.path());
+    command
+}
+
+/// Like [`gunicorn`], but with keep-alive.
+pub(crate) fn gunicorn_threads(env: &ServerEnv) -> Command {
+    let mut command = gunicorn(env);
+    command.args(["--threads", "4"]);
     command
 }
 

@@ -171,10 +171,7 @@ impl Case {
             let identity = header(head, "x-forwarded-client-cert").unwrap_or_default();
             assert_eq!(identity.contains(&format!("URI={CLIENT_ID}")), self.mode == Mode::Mtls, "{head}");
 
-            let connection = header(head, "expect").map(|_| "close");
-            assert_eq!(header(head, "connection").as_deref(), connection, "{head}");
-
-            for name in ["upgrade", "http2-settings", "keep-alive"] {
+            for name in ["connection", "upgrade", "http2-settings", "keep-alive"] {
                 assert_eq!(header(head, name), None, "{name} of {head}");
             }
 

@@ -7,6 +7,7 @@ mod intercept;
 mod rotation;
 mod tls;
 mod tools;
+mod uploads;
 
 use libtest_mimic::Trial;
 
@@ -19,6 +20,7 @@ pub(crate) fn trials() -> Vec<Trial> {
         rotation::trials(),
         tls::trials(),
         tools::trials(),
+        uploads::trials(),
     ];
     suites.into_iter().flatten().collect()
 }

@@ -116,6 +116,7 @@ pub(crate) const TOOLS: &[(&[ToolSet], Tool)] = &[
     (&[Interop], Package("/usr/lib/python3/dist-packages/httpx/_api.py", "python3-httpx")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/h2/config.py", "python3-h2")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/aiohttp/client.py", "python3-aiohttp")),
+    (&[Interop], Package("/usr/lib/python3/dist-packages/gunicorn/config.py", "python3-gunicorn")),
     (&[Interop], Package("/usr/lib/python3/dist-packages/grpc/__init__.py", "python3-grpcio")),
     (&[Arm64, Interop, Kvm], Package("faketime", "faketime")),
     (&[Interop], Package("strace", "strace")),

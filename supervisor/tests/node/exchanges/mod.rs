@@ -99,6 +99,10 @@ impl Round {
             let is_due = call.reply == Reply::Early && call.upload != Course::Reset && !call.is_revoked();
             !is_due || call.has_complete_response()
         });
+        self.expect("an acknowledged body reaches its server", |_, call| {
+            let is_acknowledged = call.upload == Course::Complete && call.has_complete_response();
+            !is_acknowledged || call.is_revoked() || call.has_complete_request()
+        });
         self.expect("no upload outlives its record", |log, call| {
             !log.has_record(call, &["request"]) || call.has_ended_at_server()
         });
@@ -119,6 +123,10 @@ impl Round {
             })
         });
         self.expect("an unfinished upload never looks complete", |_, call| !call.is_truncation_hidden());
+        self.expect("an unfinished upload is never done", |log, call| {
+            let mut forwarded = log.records(call).filter(|record| record["verdict"] == "allow");
+            call.upload == Course::Complete || forwarded.all(|record| record["close"] != "done")
+        });
     }
 
     /// Waits until `holds` is true of every call, and notes those of which it is not.
@@ -130,7 +138,11 @@ impl Round {
             let broken: Vec<_> = self.calls.iter().filter(|call| !holds(&log, call)).collect();
 
             if broken.is_empty() || Instant::now() >= deadline {
-                return self.violations.extend(broken.iter().map(|call| format!("{promise}: {call:?}")));
+                let describe = |call: &&Arc<Call>| {
+                    let closes: Vec<_> = log.records(call).map(|record| record["close"].as_str()).collect();
+                    format!("{promise}: {call:?}, closed with {closes:?}")
+                };
+                return self.violations.extend(broken.iter().map(describe));
             }
             std::thread::sleep(Duration::from_millis(50));
         }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use http::{Request, Response, header};
 use http_body_util::{BodyExt, StreamBody};
-use hyper::body::{Frame, Incoming};
+use hyper::body::{Body as _, Frame, Incoming};
 use hyper::service::service_fn;
 use hyper::{client, server};
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -61,7 +61,7 @@ pub(super) enum Course {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reply {
     AfterUpload,
-    /// Complete, without waiting for the upload.
+    /// Complete at once, without waiting for the upload.
     Early,
     Never,
     Endless,
@@ -87,7 +87,8 @@ pub(super) struct Server(Arc<[Arc<Call>]>);
 
 impl Call {
     pub(super) fn random(route: &'static Route, version: Version, path: String, rng: &mut fastrand::Rng) -> Self {
-        let uploads = [Course::Complete, Course::Endless, Course::Endless, Course::Stall, Course::Reset];
+        let uploads =
+            [Course::Complete, Course::Complete, Course::Endless, Course::Endless, Course::Stall, Course::Reset];
         let replies =
             [Reply::AfterUpload, Reply::Early, Reply::Early, Reply::Never, Reply::Endless, Reply::Stall, Reply::Reset];
         let upload = rng.choice(uploads).unwrap();
@@ -143,6 +144,11 @@ impl Call {
         self.response.is_complete.load(SeqCst) && self.response.has_all_chunks()
     }
 
+    /// Returns whether the server has read the client's whole body.
+    pub(super) fn has_complete_request(&self) -> bool {
+        self.request.is_complete.load(SeqCst) && self.request.has_all_chunks()
+    }
+
     /// Returns the body bytes that the server and the client have received from each other.
     pub(super) fn delivered(&self) -> (u64, u64) {
         (self.request.received.load(SeqCst), self.response.received.load(SeqCst))
@@ -168,7 +174,7 @@ impl Call {
             request = request.header(header::CONTENT_LENGTH, length);
         }
 
-        request.body(StreamBody::new(self.request.chunks(self.upload))).unwrap()
+        request.body(StreamBody::new(self.request.chunks(self.upload, CHUNK_INTERVAL))).unwrap()
     }
 }
 
@@ -190,15 +196,15 @@ impl Transfer {
     }
 
     /// Returns the frames of a body that takes this `course`.
-    fn chunks(&self, course: Course) -> BoxStream<'static, io::Result<Frame<Bytes>>> {
+    fn chunks(&self, course: Course, interval: Duration) -> BoxStream<'static, io::Result<Frame<Bytes>>> {
         let chunk = Bytes::from(vec![b'x'; self.chunk_len]);
 
         // After the first chunks, an endless body only has to last, so it trickles once the buffers must be full.
         let lengths = (0..).map(|index| if index < 40 { usize::MAX } else { 1 });
         let chunks = stream::iter(lengths).then(move |max_len| {
             let frame = Frame::data(chunk.slice(..chunk.len().min(max_len)));
-            async {
-                tokio::time::sleep(CHUNK_INTERVAL).await;
+            async move {
+                tokio::time::sleep(interval).await;
                 Ok(frame)
             }
         });
@@ -216,7 +222,10 @@ impl Transfer {
             resumed.wait().await;
         }
 
-        while let Some(frame) = body.frame().await {
+        // hyper's HTTP/1.1 server yields no end for a body with a length that outlasts its response.
+        while !body.is_end_stream()
+            && let Some(frame) = body.frame().await
+        {
             let Ok(frame) = frame else { return self.is_aborted.store(true, SeqCst) };
             self.received.fetch_add(frame.data_ref().map_or(0, Bytes::len) as u64, SeqCst);
         }
@@ -288,7 +297,8 @@ impl Server {
             Reply::Reset => Course::Reset,
         };
 
-        let chunks = call.response.chunks(course).inspect(move |_| drop(Arc::clone(&activity)));
+        let interval = if call.reply == Reply::Early { Duration::ZERO } else { CHUNK_INTERVAL };
+        let chunks = call.response.chunks(course, interval).inspect(move |_| drop(Arc::clone(&activity)));
         Ok(Response::new(StreamBody::new(chunks.boxed())))
     }
 }

@@ -8,7 +8,7 @@ use std::sync::mpsc;
 use nova_testkit::http::h2::{Event, H2Conn, find_field};
 use nova_testkit::upstream::tls::{TlsUpstream, server_tls_config};
 use nova_testkit::{
-    GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, TIMEOUT, Upstream, header, read_request,
+    GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, TIMEOUT, Upstream, header, read_head, read_request,
     read_response_with,
 };
 
@@ -111,6 +111,38 @@ fn login_stays_with_its_client() {
 
     for url in [PLAIN, WORKLOAD] {
         assert_private_login(|| node.connect_proxy(POD_X), |client, token| get(client, url, token));
+    }
+}
+
+/// Like [`serve`], but responds before it reads a body.
+fn serve_early(mut stream: impl Read + Write) {
+    let mut login = Login::None;
+    while let Ok(head) = read_head(&mut stream) {
+        login = login.next(header(&head, "authorization").as_deref());
+        let status = if login == Login::Complete { 200 } else { 401 };
+        let _ = write!(stream, "HTTP/1.1 {status} X\r\nContent-Length: 0\r\n\r\n");
+
+        let length = header(&head, "content-length").unwrap().parse().unwrap();
+        let _ = io::copy(&mut (&mut stream).take(length), &mut io::sink());
+    }
+}
+
+#[test]
+fn login_survives_early_challenge() {
+    const LEN: usize = 300_000;
+
+    let node = start(NodeOptions::default());
+    node.guest(POD_A).serve(|link, _| serve_early(link));
+    let _host = Upstream::start(&node.addr(80, 8080), serve_early);
+
+    for url in [PLAIN, WORKLOAD] {
+        let mut client = node.connect_proxy(POD_X);
+        for (token, status) in [(NEGOTIATE, 401), (AUTHENTICATE, 200)] {
+            let fields = format!("Host: a\r\nAuthorization: NTLM {token}\r\nContent-Length: {LEN}");
+            let response = client.round_trip(format!("POST {url} HTTP/1.1\r\n{fields}\r\n\r\n"));
+            assert_eq!((response.status, response.header("connection")), (status, None), "{url}");
+            client.send(vec![b'x'; LEN]);
+        }
     }
 }
 

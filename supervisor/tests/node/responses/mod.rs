@@ -11,3 +11,4 @@ mod http1_fallback;
 mod metadata;
 mod stale;
 mod support;
+mod unread;
