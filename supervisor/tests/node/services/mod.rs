@@ -7,6 +7,7 @@ mod mixed;
 mod names;
 mod probes;
 mod removed;
+mod rule_kinds;
 mod settings;
 mod table;
 mod zone;

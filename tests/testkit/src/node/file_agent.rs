@@ -136,12 +136,23 @@ fn endpoint(entry: &Value) -> Endpoint {
 }
 
 fn port(entry: &Value) -> Port {
+    let mode = match entry["mode"].as_str() {
+        Some("tcp") => Mode::Tcp,
+        Some("tls") => Mode::Tls,
+        _ => Mode::Mtls,
+    };
+    let protocol = match entry["protocol"].as_str() {
+        Some("tcp") => Proto::Raw,
+        Some("grpc") => Proto::Grpc,
+        _ => Proto::Http,
+    };
+
     Port {
         name: entry["name"].as_str().unwrap().to_owned(),
         port: u32_or_default(&entry["port"]),
         target_port: u32_or_default(&entry["target_port"]),
-        mode: if entry["mode"] == "tcp" { Mode::Tcp } else { Mode::Mtls }.into(),
-        protocol: if entry["protocol"] == "tcp" { Proto::Raw } else { Proto::Http }.into(),
+        mode: mode.into(),
+        protocol: protocol.into(),
         ..Port::default()
     }
 }
