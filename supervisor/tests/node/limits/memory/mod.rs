@@ -4,6 +4,7 @@
 //! Each attack writes a payload to many connections and never reads. The upstream colludes with the attacker.
 
 mod attacks;
+mod closing;
 mod payloads;
 
 use std::io::{self, Read, Write};
