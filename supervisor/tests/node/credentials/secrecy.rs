@@ -3,6 +3,8 @@
 use std::fs;
 use std::io::{Read, Write};
 
+use flate2::Compression;
+use flate2::read::GzEncoder;
 use nova_testkit::upstream::tls::TlsUpstream;
 use nova_testkit::{
     Node, NodeOptions, POD_X, assert_fields, header, read_head, read_request, read_response, wait_until,
@@ -157,6 +159,60 @@ fn withholds_secret_in_reason_phrase() {
     assert_eq!(response.status, 502, "{response:?}");
     assert!(!response.head.contains(BEARER), "{response:?}");
     node.expect_record(&[("direction", "egress"), ("kind", "request"), ("reason", "credential_echoed")]);
+}
+
+fn gzip(text: &[u8]) -> Vec<u8> {
+    let mut compressed = Vec::new();
+    GzEncoder::new(text, Compression::default()).read_to_end(&mut compressed).unwrap();
+    compressed
+}
+
+/// Starts `bearer.test`, which sends `body` with the status and the coding that the path names.
+fn start_object_store(node: &Node, body: Vec<u8>) -> TlsUpstream {
+    scripted_upstream(node, "bearer", move |mut stream| {
+        while let Ok(request) = read_request(&mut stream) {
+            assert_eq!(header(&request, "accept-encoding").as_deref(), Some("identity"));
+
+            let path: Vec<_> = request.split([' ', '/']).collect();
+            let fields = format!("Content-Encoding: {}\r\nContent-Length: {}", path[4], body.len());
+            let head = format!("HTTP/1.1 {} X\r\n{fields}\r\n\r\n", path[3]);
+            let _ = stream.write_all(&[head.as_bytes(), &body].concat()).and_then(|()| stream.flush());
+        }
+    })
+}
+
+#[test]
+fn aborts_on_compressed_secret() {
+    let node = Node::start_with(plan());
+    let _host = start_object_store(&node, gzip(format!("{}invalid key {BEARER}", " ".repeat(200_000)).as_bytes()));
+
+    let mut link = node.connect_proxy(POD_X);
+    link.send(get("bearer.test", "/v1/401/gzip", ""));
+    assert!(read_response(&mut link).is_err());
+    assert_eq!(node.expect_record(&[("reason", "credential_echoed")])["bytes_out"], 0);
+}
+
+#[test]
+fn passes_stored_gzip_object() {
+    let node = Node::start_with(plan());
+    let mut rng = fastrand::Rng::with_seed(1);
+    let text: Vec<u8> = std::iter::repeat_with(|| rng.u8(..)).take(300_000).chain(vec![0; 8 << 20]).collect();
+    let object = gzip(&text);
+    let _host = start_object_store(&node, object.clone());
+
+    for path in ["/v1/200/gzip", "/v1/206/gzip", "/v1/206/br"] {
+        assert!(node.send_egress(get("bearer.test", path, "")).body == object, "{path}");
+    }
+}
+
+#[test]
+fn refuses_other_content_codings() {
+    let node = Node::start_with(plan());
+    let _host = start_object_store(&node, b"opaque".to_vec());
+
+    let response = node.send_egress(get("bearer.test", "/v1/200/br", ""));
+    assert!(response.status == 502 && response.text().contains("Content-Encoding"), "{response:?}");
+    node.expect_record(&[("reason", "credential_echoed"), ("detail", "credential_response_encoding")]);
 }
 
 #[test]

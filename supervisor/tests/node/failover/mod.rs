@@ -40,14 +40,20 @@ impl GrpcClient {
         Self { h2: H2Conn::client(node.open_tunnel(pod, &format!("{SERVICE}:{GRPC_PORT}"))), stream: 1 }
     }
 
-    /// Sends a call and returns its stream ID.
-    fn start(&mut self) -> u32 {
+    /// Sends the head of a call and returns its stream ID.
+    fn open(&mut self) -> u32 {
         let stream = self.stream;
         let authority = format!("{SERVICE}:{GRPC_PORT}");
         let pseudo = [(":method", "POST"), (":scheme", "http"), (":authority", &authority), (":path", GET)];
         self.h2.headers(stream, &[&pseudo[..], &[("content-type", "application/grpc")]].concat(), false);
-        self.h2.data(stream, &message("request"), true);
         self.stream += 2;
+        stream
+    }
+
+    /// Sends a call and returns its stream ID.
+    fn start(&mut self) -> u32 {
+        let stream = self.open();
+        self.h2.data(stream, &message("request"), true);
         stream
     }
 

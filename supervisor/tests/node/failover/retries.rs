@@ -1,11 +1,12 @@
 //! Which requests are sent to a second replica.
 
 use std::io::Write;
-use std::sync::mpsc;
+use std::sync::{Arc, Barrier, mpsc};
+use std::time::Duration;
 
-use nova_testkit::http::h2::{Event, H2Conn, REFUSED_STREAM};
+use nova_testkit::http::h2::{Event, GOAWAY, H2Conn, PING, REFUSED_STREAM};
 use nova_testkit::upstream::tls::{TlsUpstream, server_tls_config};
-use nova_testkit::{HTTPS_PORT, Node, POD_A, POD_X, read_request, wait_until};
+use nova_testkit::{HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, read_request, wait_until};
 
 use super::{GRPC_PORT, GrpcClient, expect_skipped, message, options, post, start_replica};
 
@@ -83,6 +84,52 @@ fn replays_refused_grpc_call() {
         record["dest_addr"] == node.addr(83, GRPC_PORT) && record["bytes_in"] == message("request").len(),
         "{record}"
     );
+}
+
+#[test]
+fn replays_large_call_that_follows_goaway() {
+    const MAX_CONCURRENT_STREAMS: u16 = 3;
+    const INITIAL_WINDOW_SIZE: u16 = 4;
+    const PAUSE: Duration = Duration::from_millis(300);
+
+    let node = Node::start_with(NodeOptions { workers: 1, ..options("NET.81") });
+    let has_first_call = Arc::new(Barrier::new(2));
+    let barrier = Arc::clone(&has_first_call);
+
+    let config = server_tls_config(&node.svid("service-a"), &["h2"]);
+    let _replica = TlsUpstream::start(&node.addr(81, GRPC_PORT), config, move |connection, tls| {
+        let mut h2 = H2Conn::server(tls).unwrap();
+        h2.settings(&[(MAX_CONCURRENT_STREAMS, 1), (INITIAL_WINDOW_SIZE, 1 << 20)]);
+        h2.window_update(0, 1 << 20);
+
+        while let Ok(event) = h2.next_event() {
+            let Event::Data { stream, end: true, .. } = event else { continue };
+            if connection.id > 0 {
+                h2.headers(stream, &[(":status", "200")], true);
+            } else if stream == 1 {
+                // Once the supervisor has read the stream limit, it keeps the second call's head queued.
+                h2.send(PING, 0, 0, &[0; 8]);
+                while h2.read_frame().unwrap().kind != PING {}
+
+                barrier.wait();
+                std::thread::sleep(PAUSE);
+                h2.send(GOAWAY, 0, 0, &[0x7f, 0xff, 0xff, 0xff, 0, 0, 0, 0]);
+                h2.headers(stream, &[(":status", "200")], true);
+
+                std::thread::sleep(PAUSE);
+                h2.send(GOAWAY, 0, 0, &[0, 0, 0, 1, 0, 0, 0, 0]);
+            }
+        }
+    });
+
+    let mut client = GrpcClient::new(&node, POD_X);
+    client.start();
+    has_first_call.wait();
+
+    let stream = client.open();
+    (1..=10).for_each(|frame| client.h2.data(stream, &[0; 10_000], frame == 10));
+    let response = client.h2.read_response(stream);
+    assert_eq!((response.status(), response.get("grpc-status")), (200, None), "{response:?}");
 }
 
 #[test]

@@ -57,6 +57,27 @@ fn revokes_stream_or_connection() {
 }
 
 #[test]
+fn late_frames_end_no_other_stream() {
+    let node = Node::start_with(options());
+    let mut h2 = connect_as_x(&node);
+
+    let denied: Vec<u32> = (1..300).step_by(2).collect();
+    for stream in &denied {
+        h2.headers(*stream, &request_headers("POST", "/denied"), false);
+    }
+    for _ in &denied {
+        while !matches!(h2.next_event().unwrap(), Event::Reset { .. }) {}
+    }
+
+    // Longer than h2 remembers a reset stream by default.
+    std::thread::sleep(Duration::from_secs(6));
+    for stream in &denied {
+        h2.data(*stream, b"late", false);
+    }
+    assert_eq!(h2.round_trip(301, "GET", "/v1/orders/1").status(), 200);
+}
+
+#[test]
 fn closes_client_that_ignores_goaway() {
     let limits = json!({"limits": {"max_lifetime_ms": 500, "close_at_max_lifetime": true}});
     let node = Node::start_with(options().edit_endpoint("service-a", limits));

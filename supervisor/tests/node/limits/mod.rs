@@ -449,6 +449,23 @@ fn closes_gracefully_at_max_lifetime() {
 }
 
 #[test]
+fn crowded_endpoint_evicts_idle_connection_first() {
+    let node = Node::start_with(NodeOptions::default().with_limits("service-a", json!({"max_connections": 8})));
+    let call = || {
+        let mut client = node.connect_https();
+        assert_eq!(client.round_trip(ORDER).header("connection"), None);
+        client
+    };
+
+    let mut idle = [(); 5].map(|()| call());
+    std::thread::sleep(Duration::from_millis(2500));
+
+    let _active = call();
+    assert!(idle[0].is_closed());
+    assert_eq!(idle[4].round_trip(ORDER).status, 200);
+}
+
+#[test]
 fn reserves_connection_share_per_endpoint() {
     // 256 descriptors allow 96 connections: 16 guaranteed to each of the three endpoints, and 48 shared.
     let node = Node::start_with(NodeOptions { max_fds: Some(256), ..NodeOptions::default() });

@@ -2,8 +2,8 @@
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
 use nova_supervisor::protocol::preamble::Hello;
@@ -11,8 +11,8 @@ use nova_testkit::http::h2::{Event, H2Conn};
 use nova_testkit::node::svids;
 use nova_testkit::upstream::tls::{TlsUpstream, serve_h2};
 use nova_testkit::{
-    AppLog, GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, TlsClient, Upstream, dial, serve_ok, wait_until,
-    yaml_patch,
+    AppLog, GuestStream, HTTPS_PORT, Node, NodeOptions, POD_A, POD_X, TlsClient, Upstream, dial, read_request,
+    read_response, serve_ok, wait_until, yaml_patch,
 };
 use serde_json::{Value, json};
 
@@ -161,6 +161,56 @@ fn survives_silently_dropped_connections() {
         calls.call_each();
         assert_eq!(calls.connections(), [2; 3], "{forgotten:?}");
     }
+}
+
+fn ejections(node: &Node) -> u64 {
+    node.sum_by("nova_upstream_ejections_total", &["reason"]).get("upstream_timeout").copied().unwrap_or(0)
+}
+
+#[test]
+fn unanswered_probe_ejects_address() {
+    let mut calls = Calls::start(Forgotten::Discard);
+    calls.call_each();
+
+    for balancer in &calls.balancers {
+        balancer.epoch.fetch_add(1, Ordering::SeqCst);
+    }
+    std::thread::sleep(SHORT_PAUSE);
+
+    calls.call_each();
+    assert_eq!(ejections(&calls.node), 3);
+}
+
+#[test]
+fn abandoned_probes_eject_address() {
+    const CONNECTIONS: usize = 6;
+
+    let node = Node::start_with(NodeOptions { workers: 1, ..options().with_host("service-a.t.nova", "NET.70") });
+    let balancer = LoadBalancer::start(&node.addr(70, HTTPS_PORT), node.addr(21, HTTPS_PORT), Forgotten::Discard);
+    let request = ORDER.replace("/v1", "http://service-a.t.nova:8443/v1");
+
+    let burst = Barrier::new(CONNECTIONS);
+    node.guest(POD_A).serve(move |mut link, _| {
+        let Ok(_) = read_request(&mut link) else { return };
+        burst.wait();
+        link.send("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n");
+    });
+
+    let send = || {
+        let mut link = node.connect_proxy(POD_X);
+        link.send(&request);
+        link
+    };
+    for mut link in [(); CONNECTIONS].map(|()| send()) {
+        assert_eq!(read_response(&mut link).unwrap().status, 200);
+    }
+
+    balancer.epoch.fetch_add(1, Ordering::SeqCst);
+    std::thread::sleep(SHORT_PAUSE);
+
+    // The supervisor notices each of these clients' departure after a second, before the probe has timed out.
+    (0..3).for_each(|_| drop(send()));
+    wait_until("the address is ejected", || ejections(&node) == 1);
 }
 
 /// Connects to service-a as the supervisor of x.
