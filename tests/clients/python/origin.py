@@ -3,6 +3,7 @@
 import argparse
 import gzip
 import hashlib
+import json
 import ssl
 from urllib.parse import unquote_to_bytes
 
@@ -88,7 +89,7 @@ accepted_sums = []
 async def accept(request):
     """Responds to a POST before it reads the body, and to a GET with the checksums of those bodies."""
     if request.method == "GET":
-        return web.json_response(accepted_sums)
+        return web.Response(body=json.dumps(accepted_sums).encode(), content_type="application/json")
     response = web.Response(status=202, text="accepted")
     await response.prepare(request)
     await response.write_eof()

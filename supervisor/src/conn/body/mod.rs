@@ -12,9 +12,9 @@ pub(crate) use self::drain::StreamDrain;
 pub(crate) use self::error::{BodyError, is_out_of_memory};
 pub(crate) use self::replay::BodyRecorder;
 pub(crate) use self::request::{BufferBodyError, InboundBody, RequestBody};
-pub(crate) use self::response::{ForwardedBody, ResponseBody, ReturnToPool, is_bodiless};
+pub(crate) use self::response::{ForwardedBody, ResponseBody, is_bodiless};
 pub(crate) use self::upload::{EarlyUpload, Upload, UploadEnd, UploadLimits};
-pub(crate) use self::upstream::{H2ResponseBody, UpstreamBody};
+pub(crate) use self::upstream::{H2ResponseBody, ReturnToPool, UpstreamBody};
 pub(crate) use super::limits::BodyRules;
 pub(crate) use super::meter::RequestBodyMeter;
 

@@ -9,10 +9,10 @@ use bytes::Bytes;
 use http::StatusCode;
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Body, Frame, SizeHint};
-use nova_audit::{DetailCode, Reason};
+use nova_audit::Reason;
 use nova_framing::{InsertQueue, MessageLimits, check_trailers};
 
-use super::{BodyError, EarlyUpload, UpstreamBody, is_out_of_memory};
+use super::{BodyError, EarlyUpload, ReturnToPool, UpstreamBody, is_out_of_memory};
 use crate::audit::Record;
 use crate::cause::log_cause;
 use crate::conn::Exchange;
@@ -27,18 +27,6 @@ const END_STREAM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Returns whether responses with this status never have a body, regardless of their headers (RFC 9112, section 6.3).
 pub(crate) fn is_bodiless(status: StatusCode) -> bool {
     matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED)
-}
-
-/// The upstream connection of an exchange. Dropping it without returning it to the pool closes it.
-pub(crate) trait ReturnToPool: 'static {
-    /// Returns the reason why a response was interrupted, either malformed data or a connection failure, and a detail
-    /// code if there is one.
-    fn failure_reason(&self) -> (Reason, Option<DetailCode>);
-    /// Returns the limits for responses on this connection.
-    fn limits(&self) -> &MessageLimits;
-
-    /// Returns the connection to the pool after a successful exchange.
-    fn return_to_pool(self: Box<Self>);
 }
 
 /// The body of a response to a client.

@@ -7,10 +7,23 @@ use bytes::Bytes;
 use h2::RecvStream;
 use http::HeaderMap;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use nova_framing::OpenedStreams;
+use nova_audit::{DetailCode, Reason};
+use nova_framing::{MessageLimits, OpenedStreams};
 
 use super::{BodyError, content_length};
 use crate::conn::direct::DirectBody;
+
+/// The upstream connection of an exchange. Dropping it without returning it to the pool closes it.
+pub(crate) trait ReturnToPool: 'static {
+    /// Returns the reason why a response was interrupted, either malformed data or a connection failure, and a detail
+    /// code if there is one.
+    fn failure_reason(&self) -> (Reason, Option<DetailCode>);
+    /// Returns the limits for responses on this connection.
+    fn limits(&self) -> &MessageLimits;
+
+    /// Returns the connection to the pool after a successful exchange.
+    fn return_to_pool(self: Box<Self>);
+}
 
 /// An upstream response body, over either HTTP version.
 pub(crate) enum UpstreamBody {

@@ -5,6 +5,7 @@
 //! compressed body is searched both as it is and decoded.
 
 mod compressed;
+mod error;
 mod patterns;
 mod redact;
 mod response;
@@ -15,9 +16,10 @@ use std::sync::{Arc, OnceLock};
 
 use nova_engine::data::CredentialForm;
 
+pub(crate) use self::error::ScanError;
 use self::patterns::Patterns;
 pub use self::redact::Redactor;
-pub(crate) use self::response::{ResponseScanner, ScanError};
+pub(crate) use self::response::ResponseScanner;
 pub(crate) use self::search::EchoError;
 use self::search::EchoScanner;
 use self::unescape::Unescaped;

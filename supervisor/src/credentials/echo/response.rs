@@ -5,26 +5,13 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode, header};
-use nova_audit::DetailCode;
 
 use super::compressed::{Coding, CompressedScanner};
-use super::{EchoError, EchoScanner, Secret};
+use super::{EchoScanner, ScanError, Secret};
 use crate::protocol::message::Headers;
 
 /// Values of `Content-Encoding` that hide nothing. Object stores return whichever one an object was stored with.
 const TRANSPARENT_CODINGS: [&[u8]; 6] = [b"", b"identity", b"aws-chunked", b"none", b"binary", b"utf-8"];
-
-/// The reason why a response must not reach the app.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ScanError {
-    #[error(transparent)]
-    Echoed(#[from] EchoError),
-    #[error(
-        "the response cannot be scanned for the credential, because its Content-Encoding is not valid gzip or deflate; \
-         store it with gzip or uncompressed, or request it without a credential"
-    )]
-    Undecodable,
-}
 
 /// Scans one response body.
 pub(crate) struct ResponseScanner {
@@ -32,13 +19,6 @@ pub(crate) struct ResponseScanner {
     compressed: Option<Box<CompressedScanner>>,
     /// The chunk to scan, unless `compressed` has it, and whether it is the last.
     pending: Option<(Bytes, bool)>,
-}
-
-impl ScanError {
-    /// Returns the detail for the audit record.
-    pub(crate) fn detail(self) -> Option<DetailCode> {
-        (self == Self::Undecodable).then_some(DetailCode::CredentialResponseEncoding)
-    }
 }
 
 impl ResponseScanner {
@@ -113,6 +93,7 @@ mod tests {
     use flate2::bufread::{DeflateEncoder, GzEncoder, ZlibEncoder};
 
     use super::*;
+    use crate::credentials::EchoError;
 
     const SECRET: &[u8] = b"sk_live_51Habcdefghijklmnop";
     const ECHOED: ScanError = ScanError::Echoed(EchoError);

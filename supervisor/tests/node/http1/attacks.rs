@@ -218,8 +218,8 @@ fn unread_body_is_not_smuggled() {
                 std::thread::sleep(Duration::from_millis(1500));
             }
 
-            link.send("HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\n\r\n");
-            if header(&head, "connection").as_deref() == Some("close") {
+            let sent = link.write_all(b"HTTP/1.1 401 Unauthorized\r\nContent-Length: 0\r\n\r\n");
+            if sent.is_err() || header(&head, "connection").as_deref() == Some("close") {
                 return;
             }
         }
@@ -232,6 +232,8 @@ fn unread_body_is_not_smuggled() {
     }
 
     fixture.wait_until_idle();
+
+    // The second body is released after its head, which is therefore sent again with `Connection: close`.
     let requests = fixture.app().requests();
-    assert!(requests.len() == cases.len() && !requests.concat().contains("SMUGGLED"), "{requests:#?}");
+    assert!(requests.len() == cases.len() + 1 && !requests.concat().contains("SMUGGLED"), "{requests:#?}");
 }

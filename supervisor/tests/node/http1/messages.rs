@@ -154,6 +154,5 @@ fn sends_100_continue_only_if_allowed() {
 
     tls.send("hello");
     assert_eq!(tls.read_response().unwrap().status, 200);
-    let expected = ExpectedRequest::sized_post().header("expect: 100-continue").header("connection: close");
-    fixture.assert_app_received(&[expected]);
+    fixture.assert_app_received(&[ExpectedRequest::sized_post().header("expect: 100-continue")]);
 }

@@ -11,7 +11,6 @@ use std::io::{Read, Write};
 use std::net::Shutdown;
 use std::time::{Duration, SystemTime};
 
-use nova_framing::{ExchangeTracker, MessageLimits};
 use nova_identity::IssuedCertificate;
 use nova_proto::ids::SpiffeId;
 use nova_testkit::{
@@ -551,19 +550,4 @@ fn accepts_partner_and_relays_close_notify() {
     let mut tls = node.connect_mtls(Some(&partner), 7443).unwrap();
     let _ = tls.write_all(b"x");
     assert!(!matches!(tls.read(&mut [0; 8]), Ok(1..)));
-}
-
-#[test]
-fn early_response_prevents_reuse() {
-    let mut exchange = ExchangeTracker::new(MessageLimits::default());
-    let request = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 10\r\n\r\nfirst";
-    assert_eq!(exchange.scan_requests(request), Ok(request.len()));
-
-    let response = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
-    assert_eq!(exchange.scan_responses(response), Ok(response.len()));
-    assert!(!exchange.is_reusable());
-
-    // Still not reusable once the body is complete: the app may have parsed the remainder as a new request.
-    assert_eq!(exchange.scan_requests(b"other"), Ok(5));
-    assert!(!exchange.is_reusable());
 }

@@ -7,7 +7,8 @@ use nova_testkit::http::h2::{
     DATA, END_STREAM, Event, Frame, GOAWAY, H2Conn, HEADERS, NO_ERROR, WINDOW_UPDATE, encode_frame, find_field,
 };
 use nova_testkit::upstream::tls::{TlsServer, TlsUpstream};
-use nova_testkit::{GuestStream, Node, POD_X, read_head, wait_for_cleanup};
+use nova_testkit::{GuestStream, Node, NodeOptions, POD_X, read_head, wait_for_cleanup};
+use serde_json::json;
 
 /// Starts an HTTP/2 server for `api.test` that calls `handler` with the stream ID and path of each request.
 fn start_upstream(
@@ -158,7 +159,7 @@ fn unread_downloads_do_not_block_streams() {
 #[test]
 #[ignore = "needs root (to read the supervisor's /proc/PID/fd)"]
 fn abandoned_upload_leaks_no_connection() {
-    let node = Node::start();
+    let node = Node::start_with(NodeOptions::default().with_limits("x", json!({"response_timeout_ms": 2000})));
     let _host = start_upstream(&node, |h2, stream, _| {
         h2.headers(stream, &[(":status", "200")], false);
         h2.data(stream, b"fine", true);
@@ -169,9 +170,11 @@ fn abandoned_upload_leaks_no_connection() {
     let before = node.fd_count();
     let mut link = node.connect_proxy(POD_X);
 
-    // The app disconnects in the middle of the upload.
+    // The app disconnects in the middle of the upload. That is hidden behind the data which the server does not take.
     assert_eq!(link.round_trip(request("POST", "upload", 200_000).replace(": 200000", ": 5000000")).status, 200);
     drop(link);
+
+    node.expect_record(&[("kind", "request"), ("close", "upload_cut")]);
     wait_for_cleanup(&node, before);
 }
 
