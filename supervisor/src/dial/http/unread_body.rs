@@ -34,7 +34,6 @@ const FIRST_BYTES_TIMEOUT: Duration = Duration::from_millis(250);
 pub(super) struct BodyCheck {
     /// Present if the body is checked on its way. Set once it has failed.
     has_failed: Option<Rc<Cell<bool>>>,
-    is_late: bool,
 }
 
 impl BodyCheck {
@@ -59,7 +58,7 @@ impl BodyCheck {
             first = Box::pin(timeout(FIRST_BYTES_TIMEOUT, peek)).await.ok();
         }
 
-        let Some(first) = first else { return Ok(Self { has_failed: Some(Rc::default()), is_late: true }) };
+        let Some(first) = first else { return Ok(Self { has_failed: Some(Rc::default()) }) };
         let (chunk, is_last) = first.map_err(|error| {
             log_cause!(&error, "request body failed");
             SendError::Failed(Reason::UpstreamClosed, None)
@@ -67,7 +66,7 @@ impl BodyCheck {
 
         match FirstLine::default().push(&chunk) {
             LineKind::Request => close_connection(headers),
-            LineKind::Unknown if !is_last => return Ok(Self { has_failed: Some(Rc::default()), is_late: false }),
+            LineKind::Unknown if !is_last => return Ok(Self { has_failed: Some(Rc::default()) }),
             LineKind::Unknown | LineKind::Other => {}
         }
         Ok(Self::default())
@@ -75,7 +74,7 @@ impl BodyCheck {
 
     /// Returns whether the request needs a [`RetryCopy`].
     pub(super) fn may_retry(&self) -> bool {
-        self.is_late
+        self.has_failed.is_some()
     }
 
     /// Makes `body` fail before it completes a request line. Call this after taking the copy.
