@@ -54,7 +54,7 @@ pub(super) struct CompressedScanner {
 }
 
 enum Decoder {
-    /// Before the stream, or between the members of a gzip file.
+    /// Before a stream. Several may follow each other, as the members of a gzip file do.
     Start,
     Gzip(GzDecoder<Vec<u8>>),
     Zlib(ZlibDecoder<Vec<u8>>),
@@ -129,22 +129,21 @@ impl CompressedScanner {
         }
 
         if consumed == 0 {
-            self.decoder = if self.coding == Coding::Gzip { Decoder::Start } else { Decoder::End };
+            self.decoder = Decoder::Start;
         }
         Ok(())
     }
 
-    /// Chooses the decoder for the input, or skips input that needs none.
+    /// Chooses the decoder for the input, or skips input that needs none. Like curl, it trusts the first byte over the
+    /// coding's name.
     fn start_stream(&mut self) {
         self.decoder = match (&self.decoder, self.coding, self.input[0]) {
-            (Decoder::Start, Coding::Gzip, GZIP_ID) => Decoder::Gzip(GzDecoder::new(Vec::new())),
+            (Decoder::Start, _, GZIP_ID) => Decoder::Gzip(GzDecoder::new(Vec::new())),
             // gzip files may be padded with zeros.
             (Decoder::Start, Coding::Gzip, 0) => {
                 return self.input.advance(self.input.iter().take_while(|byte| **byte == 0).count());
             }
-            (Decoder::Start, Coding::Deflate, first) if first & 0x0f == ZLIB_METHOD => {
-                Decoder::Zlib(ZlibDecoder::new(Vec::new()))
-            }
+            (Decoder::Start, _, first) if first & 0x0f == ZLIB_METHOD => Decoder::Zlib(ZlibDecoder::new(Vec::new())),
             (Decoder::Start, Coding::Deflate, _) => Decoder::Raw(DeflateDecoder::new(Vec::new())),
             _ => {
                 self.input.clear();

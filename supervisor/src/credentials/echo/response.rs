@@ -11,7 +11,7 @@ use super::{EchoScanner, ScanError, Secret};
 use crate::protocol::message::Headers;
 
 /// Values of `Content-Encoding` that hide nothing. Object stores return whichever one an object was stored with.
-const TRANSPARENT_CODINGS: [&[u8]; 6] = [b"", b"identity", b"aws-chunked", b"none", b"binary", b"utf-8"];
+const TRANSPARENT_CODINGS: [&[u8]; 7] = [b"", b"identity", b"aws-chunked", b"none", b"binary", b"utf-8", b"utf8"];
 
 /// Scans one response body.
 pub(crate) struct ResponseScanner {
@@ -113,12 +113,19 @@ mod tests {
         read_all(GzEncoder::new(text, Compression::default()))
     }
 
-    fn encodings(text: &[u8]) -> [(&'static str, Vec<u8>); 5] {
+    fn zlib(text: &[u8]) -> Vec<u8> {
+        read_all(ZlibEncoder::new(text, Compression::default()))
+    }
+
+    fn encodings(text: &[u8]) -> [(&'static str, Vec<u8>); 8] {
         let (first, second) = text.split_at(text.len() - 20);
         [
             ("gzip", gzip(text)),
             ("X-Gzip, aws-chunked", [gzip(first), vec![0; 3], gzip(second), b"garbage".to_vec()].concat()),
-            ("deflate", read_all(ZlibEncoder::new(text, Compression::default()))),
+            ("gzip", zlib(text)),
+            ("deflate", gzip(text)),
+            ("deflate", zlib(text)),
+            ("deflate", [zlib(first), zlib(second)].concat()),
             ("deflate", read_all(DeflateEncoder::new(text, Compression::default()))),
             ("gzip", text.to_vec()),
         ]
