@@ -145,8 +145,9 @@ impl State {
         let Some(Trailing { exchange, upstream, .. }) = self.trailing.take() else { return };
 
         if self.end != UploadEnd::Sent {
-            let reason = exchange.in_flight().aborted_by().unwrap_or(Reason::UploadCut);
-            return exchange.end().set_close_reason(reason);
+            // curl gives up a rejected upload by ending its HTTP/2 stream short of the declared length.
+            let reason = exchange.in_flight().aborted_by().filter(|reason| *reason != Reason::Malformed);
+            return exchange.end().set_close_reason(reason.unwrap_or(Reason::UploadCut));
         }
 
         exchange.end().set_close_reason(Reason::Done);

@@ -262,7 +262,12 @@ fn limits_rejected_upload() {
 
     let mut h2 = start_http2_upload(&node, 413);
     assert_eq!(h2.next_event().unwrap(), Event::Reset { stream: 1, code: NO_ERROR });
-    node.expect_records(2, &[("kind", "request"), ("close", "upload_cut")]);
+
+    // curl gives up by ending the stream short of its length.
+    h2.headers(3, &[request_headers("PUT", "/v1/orders/1"), vec![("content-length", "10")]].concat(), false);
+    assert_eq!(h2.read_response(3).status(), 413);
+    h2.data(3, b"", true);
+    node.expect_records(3, &[("kind", "request"), ("close", "upload_cut")]);
 }
 
 /// Starts an HTTP/2 host that sends `status` at once and grants no window until `opens_window`, and posts four bytes.
