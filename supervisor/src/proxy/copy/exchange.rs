@@ -157,8 +157,10 @@ pub(crate) async fn forward<R: OutboundRequest>(
         }
     };
 
-    if is_head || head.status() == StatusCode::NOT_MODIFIED {
-        // Some servers send a body anyway, and late, so do not share the connection with other clients.
+    // Some servers send a late body after HEAD or 304. Others leave a rejected body unread, and quote it in their answer
+    // to the next request. Neither may reach another client.
+    let has_rejected_body = head.status().as_u16() >= 400 && meter.bytes() > 0;
+    if is_head || head.status() == StatusCode::NOT_MODIFIED || has_rejected_body {
         upstream.pin_to(&quota);
     }
 

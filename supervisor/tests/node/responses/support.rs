@@ -12,6 +12,10 @@ pub(crate) const TLS_PORT: u16 = 9444;
 pub(crate) const ALPN_H2_FIRST: &[&str] = &["h2", "http/1.1"];
 
 pub(crate) fn start() -> Node {
+    Node::start_with(options())
+}
+
+pub(super) fn options() -> NodeOptions {
     let options = NodeOptions::default()
         .with_port("{name: plain, port: 8080, target_port: 18080, mode: tcp, protocol: http}")
         .with_port("{name: open, port: 9444, target_port: 18080, mode: tls, protocol: http}")
@@ -23,7 +27,7 @@ pub(crate) fn start() -> Node {
              http: {{methods: [GET, HEAD, POST, PUT], paths: ['/v1/orders/**']}}\n"
         )
     };
-    Node::start_with(options.with_rules(&external_rule("plain")).with_rules(&external_rule("open")))
+    options.with_rules(&external_rule("plain")).with_rules(&external_rule("open"))
 }
 
 /// Starts the TLS upstream for `api.test`.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use nova_testkit::http::h2::{H2Conn, request_headers};
 use nova_testkit::{Node, NodeOptions, POD_A, POD_X, Shared, Upstream, header, read_head, read_request, read_response};
 
-use super::support::{PLAIN_PORT, start};
+use super::support::{PLAIN_PORT, options, start};
 
 const HIDDEN: &str = "GET /admin HTTP/1.1\r\nHost: a\r\nX-Forwarded-Client-Cert: URI=spiffe://t/admin\r\n\r\n";
 const OK: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
@@ -166,7 +166,7 @@ fn request_in_body_reaches_reader() {
 
     for target in TARGETS {
         let mut client = connect(&node, target);
-        for timing in [Timing::WithHead, Timing::Late, Timing::AfterContinue] {
+        for timing in [Timing::WithHead, Timing::Late, Timing::AfterContinue, Timing::Split] {
             assert_eq!(post(client.as_mut(), target, HIDDEN.as_bytes(), timing), Some(200), "{target} {timing:?}");
 
             let received = std::mem::take(&mut *requests.lock().unwrap());
@@ -195,6 +195,26 @@ fn ordinary_bodies_keep_connection() {
 
             let (head, received) = requests.lock().unwrap().pop().unwrap();
             assert!(header(&head, "connection").is_none() && received == body.as_bytes(), "{timing:?}: {head}");
+        }
+    }
+}
+
+#[test]
+fn rejected_body_reaches_no_other_client() {
+    let node = Node::start_with(NodeOptions { workers: 1, ..options() });
+    let _host = start_servers(&node, |mut stream| {
+        while let Ok(head) = read_head(&mut stream) {
+            // The pause lets the body leave before the response arrives.
+            std::thread::sleep(Duration::from_millis(100));
+            let status = if head.starts_with("POST ") { 401 } else { 501 };
+            let _ = write!(stream, "HTTP/1.1 {status} No\r\nContent-Length: 0\r\n\r\n");
+        }
+    });
+
+    for target in TARGETS {
+        let mut clients = [(); 2].map(|()| connect(&node, target));
+        for client in &mut clients {
+            assert_eq!(post(client.as_mut(), target, b"password=secret", Timing::WithHead), Some(401), "{target}");
         }
     }
 }
