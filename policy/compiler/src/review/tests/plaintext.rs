@@ -49,6 +49,17 @@ fn removal_suspends_only_named_passthrough() {
 }
 
 #[test]
+fn removal_suspends_range() {
+    for keys in ["", "http: {}"] {
+        let plain = rule("plain", "cidr: 93.184.216.0/24", 443, keys);
+        let live = with_rule(&rule("secure", ANY_HOST, 443, "http: {}")).with_rule(&plain);
+
+        let result = review(&mut live.approved(), &live.clone().without_rule("secure"));
+        assert_eq!(held_objects(&result), ["rule/t/plain"], "{keys}");
+    }
+}
+
+#[test]
 fn remaining_tls_rule_spares_passthrough() {
     let live = beside_secure(&rule("plain", HOST, 443, ""));
     let with_domain = live.clone().with_rule(&rule("domain", DOMAIN, 443, "http: {}"));
