@@ -43,7 +43,9 @@ fn assert_bounded<T>(node: &Node, attack: impl FnOnce() -> T) {
         let neighbour = scope.spawn(|| {
             let mut peak = 0;
             let deadline = Instant::now() + 2 * TIMEOUT;
-            while !is_over.load(Ordering::Relaxed) && Instant::now() < deadline {
+            while !is_over.load(Ordering::Relaxed) {
+                assert!(Instant::now() < deadline, "the attack should have ended");
+
                 let mut client = dial(&node.ip(98), &node.addr(31, 8443)).unwrap();
                 client.write_all(b"GET / HTTP/1.1\r\nHost: b\r\n\r\n").unwrap();
                 assert_eq!(read_response(&mut client).unwrap().status, 200);
@@ -114,10 +116,11 @@ fn serve_http2_and_close(link: GuestStream) {
     }
 }
 
+/// Sends a small body that shares its buffer with a large header, which is not forwarded.
 fn serve_http1_and_close(mut link: GuestStream) {
     let Ok(_) = read_head(&mut link) else { return };
     let head =
-        format!("HTTP/1.1 200 OK\r\nConnection: close\r\nX: {}\r\nContent-Length: 5000\r\n\r\n", "y".repeat(55_000));
+        format!("HTTP/1.1 200 OK\r\nConnection: close, x\r\nX: {}\r\nContent-Length: 5000\r\n\r\n", "y".repeat(55_000));
     let _ = link.write_all(&[head.as_bytes(), &[0; 5000]].concat());
 }
 
