@@ -322,15 +322,22 @@ fn isolates_secrets_from_hpack_and_pool() {
     assert!(requests.iter().all(|received| received.connection == 0 && received.has_line(&field)), "{requests:#?}");
     assert_eq!(*never_indexed.lock().unwrap(), ["authorization"; 3]);
 
-    write_secret(node.dir.path(), "bearer", "another-value");
-    wait_until("the new value is sent", || {
-        assert_eq!(link.round_trip(&request).status, 204);
-        host.log.requests().last().is_some_and(|received| received.has_line("authorization: Bearer another-value"))
-    });
+    // A periodic check also closes the old connection. With several rotations, a request comes before it at least once.
+    let values = ["second-value", "third-value", "fourth-value", "fifth-value"];
+    let fields = values.map(|value| format!("authorization: Bearer {value}"));
+    for (value, field) in values.iter().zip(&fields) {
+        write_secret(node.dir.path(), "bearer", value);
+        wait_until("the new value is sent", || {
+            assert_eq!(link.round_trip(&request).status, 204);
+            host.log.requests().last().is_some_and(|received| received.has_line(field))
+        });
+    }
 
-    let is_old = |connection: usize| connection == 0;
     let requests = host.log.requests();
-    assert!(requests.iter().all(|received| received.has_line(&field) == is_old(received.connection)), "{requests:#?}");
+    for field in &fields {
+        let (own, others): (Vec<_>, Vec<_>) = requests.iter().partition(|received| received.has_line(field));
+        assert!(others.iter().all(|other| other.connection != own[0].connection), "{field}: {requests:#?}");
+    }
 }
 
 #[test]
