@@ -23,6 +23,8 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Length of baseline sampling. It spans several of the relays' 2 s supervisor probes.
 const BASELINE_DURATION: Duration = Duration::from_secs(8);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(300);
+/// Bytes that stay charged to an idle endpoint, because its connections have grown the supervisor's tables and caches.
+const MAX_RETAINED_MEMORY: u64 = 1 << 20;
 
 /// Resource counts, by name.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -89,7 +91,9 @@ impl ResourceSnapshot {
     /// Describes each difference from `before` that indicates a leak.
     pub(super) fn leaks_since(&self, before: &Self) -> Vec<String> {
         let count = |counts: &BTreeMap<String, u64>, name: &str| counts.get(name).copied().unwrap_or_default();
-        let grown = self.bounded.iter().filter(|(name, now)| **now > count(&before.bounded, name));
+        let allowance = |name: &str| if name.starts_with("memory of ") { MAX_RETAINED_MEMORY } else { 0 };
+
+        let grown = self.bounded.iter().filter(|(name, now)| **now > count(&before.bounded, name) + allowance(name));
         let grown = grown.map(|(name, now)| format!("{name}: {now}, was {}", count(&before.bounded, name)));
         let names = self.exact.keys().chain(before.exact.keys().filter(|name| !self.exact.contains_key(*name)));
         let changed = names.filter(|name| count(&self.exact, name) != count(&before.exact, name));
